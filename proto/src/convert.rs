@@ -1,4 +1,5 @@
-//! Converts body digests and DSN parameters between `mail` types and wire types.
+//! Converts body digests and DSN parameters between `mail` types and wire types, and derives
+//! values from wire types.
 
 use bytes::Bytes;
 use message::{
@@ -20,6 +21,21 @@ pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     };
     let content = Digest::from_slice(&message.digest)?;
     Some(BodyDigest { head, content })
+}
+
+impl v1::HandoutMessage {
+    /// Returns the Unix time in ms from which the message's delay counts: its arrival or, if it was
+    /// scheduled, its send time.
+    pub fn waiting_since_ms(&self) -> u64 {
+        self.arrived_ms.max(self.send_at_ms)
+    }
+}
+
+impl v1::ItemSummary {
+    /// Like [`v1::HandoutMessage::waiting_since_ms`]. It lies in the future for scheduled mail.
+    pub fn waiting_since_ms(&self) -> u64 {
+        self.arrived_ms.max(self.send_at_ms)
+    }
 }
 
 impl From<&PrependedHeaderDigest> for v1::HeadDigest {

@@ -1,5 +1,7 @@
 //! Size limits of requests, which both clients and replicas enforce.
 
+use std::time::Duration;
+
 /// Maximum encoded bytes of upserts and deletes in one config Put request, so that the request fits
 /// in one Raft log entry.
 pub const PUT_OCTETS_MAX: usize = 192 << 10;
@@ -23,3 +25,10 @@ pub const RECORD_WRITE_BYTES_MAX: usize = 192 * 1024;
 /// Maximum gRPC message size, in bytes. Fits a batch with 1 MiB of bodies plus envelopes, or a
 /// single 1 MiB body.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum bytes of a recorded subject. Every event repeats it, and mail clients show less.
+pub const SUBJECT_BYTES_MAX: usize = 256;
+/// How far ahead a message may be scheduled. It is Resend's limit, and above SendGrid's 72 hours.
+pub const SCHEDULE_AHEAD_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// How long the queue remembers an idempotency key. It covers a client that retries the next day.
+/// Changing this requires a new state machine version.
+pub const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);

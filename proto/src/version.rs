@@ -1,7 +1,10 @@
 //! State machine versions, which determine the features that nodes may use.
 
 /// The newest state machine version that this program's edge and delivery nodes support.
-pub const STATE_MACHINE: u32 = 5;
+pub const STATE_MACHINE: u32 = 6;
+/// The first state machine version that stores idempotency keys, labels, send times, rewritten
+/// addresses and source addresses, and whose queue nodes lease by tenant.
+pub const SEND_OPTIONS: u32 = 6;
 /// The state machine version assumed for a node that does not report one.
 pub const STATE_MACHINE_UNSAID: u32 = 3;
 

@@ -84,7 +84,7 @@ async fn hold_expiring_mail(admin: &AdminClient, now_ms: u64) -> Result<(), Call
 
 /// Returns whether the item's next attempt is near and is its last before expiry.
 fn is_last_attempt(item: &ItemSummary, now_ms: u64) -> bool {
-    let life = item.expires_ms.saturating_sub(item.arrived_ms);
+    let life = item.expires_ms.saturating_sub(item.waiting_since_ms());
     let last = item
         .expires_ms
         .saturating_sub(LAST_ATTEMPT_WINDOW_MS.min(life / 2));

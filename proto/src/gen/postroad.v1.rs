@@ -8,7 +8,26 @@ pub struct EventId {
     #[prost(uint32, tag = "3")]
     pub number: u32,
 }
+/// What the submitter attached to a message. Only the submitter's tenant may see it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Labels {
+    #[prost(string, repeated, tag = "1")]
+    pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Sorted by key.
+    #[prost(message, repeated, tag = "2")]
+    pub metadata: ::prost::alloc::vec::Vec<MetadataEntry>,
+    /// Decoded and truncated. Empty unless the sender's domain opts in.
+    #[prost(string, tag = "3")]
+    pub subject: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadataEntry {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Event {
     #[prost(message, optional, tag = "1")]
     pub id: ::core::option::Option<EventId>,
@@ -36,6 +55,17 @@ pub struct Event {
     pub accepted_ms: u64,
     #[prost(string, tag = "12")]
     pub node: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "13")]
+    pub labels: ::core::option::Option<Labels>,
+    #[prost(uint64, tag = "14")]
+    pub send_at_ms: u64,
+    #[prost(string, tag = "15")]
+    pub original_sender: ::prost::alloc::string::String,
+    #[prost(string, tag = "16")]
+    pub original_recipient: ::prost::alloc::string::String,
+    /// In a list of events: `labels` is left out because an earlier event of the message has them.
+    #[prost(bool, tag = "17")]
+    pub repeats_labels: bool,
     #[prost(oneof = "event::Detail", tags = "20, 21, 22, 23, 24")]
     pub detail: ::core::option::Option<event::Detail>,
 }
@@ -99,6 +129,8 @@ pub struct EventAttempt {
     pub ambiguous: bool,
     #[prost(bool, tag = "13")]
     pub corrects: bool,
+    #[prost(string, tag = "14")]
+    pub source_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EventAction {
@@ -256,6 +288,31 @@ pub struct MessageFacts {
     /// Requires state machine version 4.
     #[prost(message, optional, tag = "17")]
     pub dsn: ::core::option::Option<MessageDsn>,
+    /// This field and those below require state machine version 6.
+    #[prost(message, optional, tag = "18")]
+    pub labels: ::core::option::Option<Labels>,
+    #[prost(message, optional, tag = "19")]
+    pub idempotency: ::core::option::Option<Idempotency>,
+    /// Wall time before which the message is not sent, at most 30 days ahead. 0 sends it now.
+    #[prost(uint64, tag = "20")]
+    pub not_before_ms: u64,
+    /// The envelope sender as given, if it was rewritten.
+    #[prost(string, tag = "21")]
+    pub original_sender: ::prost::alloc::string::String,
+    /// The tenant that may see `labels` and `original_sender`. Empty means `tenant`.
+    #[prost(string, tag = "22")]
+    pub submitter_tenant: ::prost::alloc::string::String,
+}
+/// Makes a repeated request queue nothing for 24 hours, even under a new message ID.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Idempotency {
+    /// Hash of the submitter and its key, 32 bytes. The first byte must equal the last byte of the
+    /// message ID, so that all requests with one key reach the same shard.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Hash of the request, 32 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub request_digest: ::prost::bytes::Bytes,
 }
 /// Describes the head: the header fields that the relay prepended to the body. For a chunked body,
 /// the head is the data of the `AppendCommand` entry.
@@ -288,6 +345,10 @@ pub struct ItemFacts {
     /// If not empty, the item starts on hold for this reason. Requires state machine version 4.
     #[prost(string, tag = "4")]
     pub hold: ::prost::alloc::string::String,
+    /// If set, the envelope sender for this item, in place of the message's. Empty is the null sender.
+    /// The queue's own bounces still go to the message's. Requires state machine version 6.
+    #[prost(string, optional, tag = "5")]
+    pub return_path: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Owner {
@@ -305,6 +366,9 @@ pub struct RecipientFacts {
     /// Requires state machine version 4.
     #[prost(message, optional, tag = "2")]
     pub dsn: ::core::option::Option<RecipientDsn>,
+    /// The recipient as given, if it was rewritten. Requires state machine version 6.
+    #[prost(string, tag = "3")]
+    pub original_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecipientDsn {
@@ -359,6 +423,10 @@ pub struct AppendCommand {
     pub notice_ms: u64,
     #[prost(message, repeated, tag = "4")]
     pub grant_to: ::prost::alloc::vec::Vec<ExpressGrant>,
+    /// `facts.not_before_ms` in cluster time, or 0 if the message is due now. Requires state machine
+    /// version 6.
+    #[prost(uint64, tag = "5")]
+    pub due_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpressGrant {
@@ -514,8 +582,8 @@ pub struct RecipientResult {
     pub dsn_passed: bool,
     /// Whether the host is a smart host rather than the recipient's own server.
     ///
-    /// This field and those below are used only for events and are not stored in rows, so they need no
-    /// new state machine version.
+    /// This field and the next two are used only for events and are not stored in rows, so they need
+    /// no new state machine version.
     #[prost(bool, tag = "15")]
     pub smart_host: bool,
     /// Numeric value of an `events::Reason`, or 0 if none.
@@ -524,6 +592,9 @@ pub struct RecipientResult {
     /// Not sent, because the recipient is on the suppression list.
     #[prost(bool, tag = "17")]
     pub suppressed: bool,
+    /// The local IP address of the connection. The leader clears it before state machine version 6.
+    #[prost(string, tag = "18")]
+    pub source_address: ::prost::alloc::string::String,
 }
 /// A DSN. The leader creates it as a separate message, in the same shard as the original message.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -578,6 +649,10 @@ pub struct AdminCommand {
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// The leader's wall time, or 0. It brings forward the due time of scheduled mail if cluster time
+    /// has fallen behind since the append. Requires state machine version 6.
+    #[prost(uint64, tag = "5")]
+    pub wall_ms: u64,
 }
 /// An atomic batch of record writes. Every such entry, even an empty one, also removes some expired
 /// records.
@@ -1102,6 +1177,9 @@ pub struct AppendAnswer {
     pub leader_address: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub text: ::prost::alloc::string::String,
+    /// Set on `DUPLICATE`: the ID of the message that the first request queued.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub original: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseFrame {
@@ -1201,6 +1279,9 @@ pub struct Credit {
     /// Empty for all classes.
     #[prost(string, repeated, tag = "3")]
     pub classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Empty for all tenants. Queue nodes that do not support state machine version 6 ignore it.
+    #[prost(string, repeated, tag = "4")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Sets how many unsettled items of a destination this node wants per shard, tenant and class. The
 /// default is 20.
@@ -1382,7 +1463,7 @@ pub struct Handout {
     #[prost(uint32, tag = "12")]
     pub lost_attempts: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HandoutMessage {
     #[prost(string, tag = "1")]
     pub tenant: ::prost::alloc::string::String,
@@ -1390,6 +1471,7 @@ pub struct HandoutMessage {
     pub class: ::prost::alloc::string::String,
     #[prost(sint32, tag = "3")]
     pub priority: i32,
+    /// The item's own envelope sender if it has one, or else the message's.
     #[prost(string, tag = "4")]
     pub return_path: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
@@ -1418,6 +1500,14 @@ pub struct HandoutMessage {
     pub head: ::core::option::Option<HeadDigest>,
     #[prost(message, optional, tag = "15")]
     pub dsn: ::core::option::Option<MessageDsn>,
+    /// Wall time for which the message was scheduled, or 0.
+    #[prost(uint64, tag = "16")]
+    pub send_at_ms: u64,
+    /// This field and the next are set only if `tenant` submitted the message.
+    #[prost(message, optional, tag = "17")]
+    pub labels: ::core::option::Option<Labels>,
+    #[prost(string, tag = "18")]
+    pub original_sender: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandoutRecipient {
@@ -1427,6 +1517,9 @@ pub struct HandoutRecipient {
     pub address: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub dsn: ::core::option::Option<RecipientDsn>,
+    /// As in `RecipientFacts`.
+    #[prost(string, tag = "4")]
+    pub original_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeptAlive {
@@ -1540,6 +1633,10 @@ pub struct ReserveRecipientsRequest {
     /// Recipients to reserve. Any not used within an hour still count as used.
     #[prost(uint32, tag = "3")]
     pub wanted: u32,
+    /// If set, counts the mail from this local IP address to the provider that `account` names, for
+    /// warm-up. Requires state machine version 6.
+    #[prost(string, tag = "4")]
+    pub source_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveRecipientsResponse {
@@ -1582,6 +1679,10 @@ pub enum AppendOutcome {
     ChunkStored = 10,
     /// The request violates the protocol. `text` has the details.
     Invalid = 11,
+    /// An earlier request with this idempotency key and digest is committed. Nothing was queued.
+    Duplicate = 12,
+    /// The idempotency key was used for a request with another digest. Nothing was queued.
+    KeyConflict = 13,
 }
 impl AppendOutcome {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1602,6 +1703,8 @@ impl AppendOutcome {
             Self::UploadGone => "APPEND_OUTCOME_UPLOAD_GONE",
             Self::ChunkStored => "APPEND_OUTCOME_CHUNK_STORED",
             Self::Invalid => "APPEND_OUTCOME_INVALID",
+            Self::Duplicate => "APPEND_OUTCOME_DUPLICATE",
+            Self::KeyConflict => "APPEND_OUTCOME_KEY_CONFLICT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1619,6 +1722,8 @@ impl AppendOutcome {
             "APPEND_OUTCOME_UPLOAD_GONE" => Some(Self::UploadGone),
             "APPEND_OUTCOME_CHUNK_STORED" => Some(Self::ChunkStored),
             "APPEND_OUTCOME_INVALID" => Some(Self::Invalid),
+            "APPEND_OUTCOME_DUPLICATE" => Some(Self::Duplicate),
+            "APPEND_OUTCOME_KEY_CONFLICT" => Some(Self::KeyConflict),
             _ => None,
         }
     }
@@ -1819,6 +1924,9 @@ pub struct ItemFilter {
     /// Matches items that expire at or before this time. 0 matches all. Older nodes ignore it.
     #[prost(uint64, tag = "8")]
     pub expires_until_ms: u64,
+    /// Leaves out items whose send time has not come. Older nodes ignore it, and have no such items.
+    #[prost(bool, tag = "9")]
+    pub skips_scheduled: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRequest {
@@ -1844,7 +1952,7 @@ pub struct ListResponse {
     #[prost(message, optional, tag = "4")]
     pub next: ::core::option::Option<ItemRef>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ItemSummary {
     #[prost(message, optional, tag = "1")]
     pub item: ::core::option::Option<ItemRef>,
@@ -1894,6 +2002,16 @@ pub struct ItemSummary {
     /// holds its lease.
     #[prost(string, tag = "19")]
     pub limit: ::prost::alloc::string::String,
+    /// Wall time before which the message is not sent, or 0. It stays set after that time.
+    #[prost(uint64, tag = "20")]
+    pub send_at_ms: u64,
+    /// As `ItemFacts.return_path`.
+    #[prost(string, optional, tag = "21")]
+    pub item_return_path: ::core::option::Option<::prost::alloc::string::String>,
+    /// In a list, the tags and the subject, if the item's tenant submitted the message. `Show` has
+    /// all labels in its response instead.
+    #[prost(message, optional, tag = "22")]
+    pub labels: ::core::option::Option<Labels>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowRequest {
@@ -1917,6 +2035,15 @@ pub struct ShowResponse {
     /// The final state, if the message has left the queue but its ID is still remembered.
     #[prost(string, tag = "6")]
     pub finished: ::prost::alloc::string::String,
+    /// These three are as in `MessageFacts`. A call that is limited to another tenant than the
+    /// submitter's does not get them.
+    #[prost(message, optional, tag = "7")]
+    pub labels: ::core::option::Option<Labels>,
+    #[prost(string, tag = "8")]
+    pub original_sender: ::prost::alloc::string::String,
+    /// Set whenever one of the two above is.
+    #[prost(string, tag = "9")]
+    pub submitter_tenant: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShownRecipient {
@@ -1928,6 +2055,9 @@ pub struct ShownRecipient {
     pub address: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
     pub result: ::core::option::Option<RecipientResult>,
+    /// As in `RecipientFacts`.
+    #[prost(string, tag = "5")]
+    pub original_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadContentRequest {
@@ -1981,6 +2111,9 @@ pub struct ActResponse {
     /// The items counted in `marked`. Older queue nodes send none.
     #[prost(message, repeated, tag = "5")]
     pub marked_items: ::prost::alloc::vec::Vec<ItemRef>,
+    /// Number of items that a retry left alone, because their send time has not come.
+    #[prost(uint32, tag = "6")]
+    pub scheduled: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembersRequest {}
@@ -2433,6 +2566,8 @@ pub struct EventFilter {
     pub since_ms: u64,
     #[prost(uint64, tag = "9")]
     pub until_ms: u64,
+    #[prost(string, optional, tag = "10")]
+    pub tag: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindEventsRequest {
@@ -2496,6 +2631,8 @@ pub struct ReportQuery {
     pub until_ms: u64,
     #[prost(uint64, tag = "7")]
     pub top: u64,
+    #[prost(string, optional, tag = "8")]
+    pub tag: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRequest {
@@ -2608,7 +2745,8 @@ pub struct SiteDemand {
     #[prost(uint64, tag = "1")]
     pub site: u64,
     /// A name such as `gmail`, or a host name followed by `#` and a hash. Next hops with the same
-    /// provider are throttled together.
+    /// provider are throttled together. To throttle each source address by itself, put the address
+    /// after the `#`, here and in the keys of `limits`.
     #[prost(string, tag = "2")]
     pub provider: ::prost::alloc::string::String,
     /// Whether to start with few connections and add more as deliveries succeed.
@@ -2769,6 +2907,9 @@ pub struct ManualPause {
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
+    /// A local IP address that a delivery pool binds to. Requires state machine version 6.
+    #[prost(string, tag = "7")]
+    pub source_address: ::prost::alloc::string::String,
 }
 /// Body of the document that stores the manual pauses.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -107,6 +107,8 @@ impl GeneratedMessage {
                 owner: None,
                 hold: None,
                 dsn: Vec::new(),
+                return_path: None,
+                original_recipients: Vec::new(),
             }],
             size: rng.random_range(2_000..60_000),
             digest: Digest::compute(b""),
@@ -127,6 +129,7 @@ impl GeneratedMessage {
             trace_context: "".into(),
             arrived: now,
             dsn: None,
+            options: Default::default(),
         };
         let grant_to = vec![AppendTimeLeaseGrant {
             number: 0,
@@ -138,6 +141,7 @@ impl GeneratedMessage {
             expires: now.plus_ms(OLDEST_MESSAGE_AGE_MS),
             delay_notice_at: None,
             express_grants: grant_to,
+            due: None,
         }))
     }
 
@@ -187,6 +191,7 @@ impl GeneratedMessage {
             smart_host: false,
             reason: (verdict == DeliveryVerdict::Failed).then_some(Reason::UnknownRecipient),
             suppressed: false,
+            source_address: "".into(),
         };
         Command::Settle(vec![ItemDeliveryReport {
             item: self.item_id(),

@@ -1,6 +1,7 @@
 //! A fake queue node for testing queue clients. Like the real node, it serves gRPC over mutual TLS,
-//! on loopback. The test scripts its responses.
+//! on loopback. The test scripts its responses, except those to a used idempotency key.
 
+mod idempotency;
 mod records;
 
 use std::future::Future;
@@ -162,7 +163,11 @@ impl FakeQueue {
     ) -> FakeQueue {
         let (publish, topology) = watch::channel(topology(&address));
         let records = RecordsServer::new(records::FakeRecordsService(script.clone()));
-        let service = QueueServer::new(FakeQueueService { script, topology });
+        let service = QueueServer::new(FakeQueueService {
+            script,
+            topology,
+            keys: Arc::default(),
+        });
         let service = service.max_decoding_message_size(tls::MESSAGE_BYTES_MAX);
         let server = tls::grpc_server_builder()
             .add_service(service)
@@ -178,6 +183,7 @@ impl FakeQueue {
 struct FakeQueueService<S> {
     script: Arc<S>,
     topology: watch::Receiver<Topology>,
+    keys: Arc<idempotency::UsedKeys>,
 }
 
 /// Returns the error with which a script aborts a stream.
@@ -199,13 +205,14 @@ impl<S: FakeQueueBehaviour> Queue for FakeQueueService<S> {
         require_permission(&request, RpcPermission::Append)?;
         let (out, answers) = mpsc::channel(64);
         let (script, mut frames) = (self.script.clone(), request.into_inner());
+        let keys = self.keys.clone();
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
                 for request in frame.requests {
-                    let (script, out) = (script.clone(), out.clone());
+                    let (script, keys, out) = (script.clone(), keys.clone(), out.clone());
                     tokio::spawn(async move {
                         let Some(what) = request.what else { return };
-                        let answer = match script.append(what).await {
+                        let answer = match keys.append(&*script, what).await {
                             Reaction::Nothing => return,
                             Reaction::AbortStream => Err(aborted_status()),
                             Reaction::Answer(answer) => Ok(AppendAnswers {

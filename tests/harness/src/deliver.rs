@@ -25,6 +25,7 @@ const LARGE_FLOW_CONTROL_CREDIT: v1::Credit = v1::Credit {
     items: 10_000,
     bytes: 256 << 20,
     classes: Vec::new(),
+    tenants: Vec::new(),
 };
 
 /// Wraps a payload in a Lease stream request.

@@ -1,6 +1,7 @@
 //! Simulated edges. Requests, retries and client replies come from production code
 //! (`edge::append_core`, `rpc::client::AppendRetryState`). A crashed edge forgets its in-flight
-//! messages; a client's resend has a new ID and looks like new mail to the queue.
+//! messages; a client's resend has a new ID and, unless it has an idempotency key, looks like new
+//! mail to the queue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use rpc::client::{APPEND_DEADLINE, AppendResult, AppendRetryState, AttemptRespon
 
 use crate::message::GeneratedMessage;
 use crate::net::{ClientCallId, ClientRequest, Packet, SimulatedClient};
+use crate::send_options::ClientOptions;
 use crate::serve::SIMULATED_SHARD;
 use crate::world::{START_TIME_UNIX_MS, STEP_MS, Simulation};
 
@@ -115,12 +117,22 @@ impl Simulation {
         self.attempted += 1;
         let number = self.attempted;
         let random = u128::from(number) << 32 | u128::from(self.rng.below(1 << 32));
-        let id = view.generate_message_id(wall, random);
+        let mut id = view.generate_message_id(wall, random);
+        let version = view.state_machine();
+        let options = if version >= proto::version::SEND_OPTIONS {
+            self.random_client_options(wall)
+        } else {
+            ClientOptions::default()
+        };
+        if let Some(idempotency) = options.idempotency {
+            id = rpc::client::message_id_for_key(id, &idempotency.key.0);
+            self.model.send_options.requests.insert(id, idempotency);
+        }
         let place = MessagePlacement {
             id,
             shard: SIMULATED_SHARD,
         };
-        let split_parts = view.state_machine() >= SPLIT_MESSAGES_MIN_VERSION;
+        let split_parts = version >= SPLIT_MESSAGES_MIN_VERSION;
         let big = !self.faults_stopped && self.rng.one_in_or_never(self.faults.upload);
         let chunks = if big {
             self.rng.in_range_inclusive(1, CHUNKS_PER_MESSAGE_MAX) as usize
@@ -130,6 +142,7 @@ impl Simulation {
         let abandoned = chunks > 0 && self.rng.one_in(2);
         let abandoned_at = abandoned.then(|| 1 + self.rng.below(chunks as u64) as usize);
         let mut draft = GeneratedMessage::new(number, chunks, split_parts, wall, &mut self.rng);
+        draft.options = options;
         draft.assign_id(place);
         self.schedule_next_append_request(edge_idx, place, draft, abandoned_at);
     }
@@ -275,6 +288,11 @@ impl Simulation {
                         .push((at, sending.call, sending.request));
                 }
             }
+            // The queue itself frees the chunks of a message whose key is used.
+            AppendOutcome::Duplicate(original) => {
+                self.model.acked.insert(original);
+            }
+            AppendOutcome::KeyConflict => {}
             AppendOutcome::Refused(..) | AppendOutcome::Unknown(_) => {
                 self.abandon_upload(edge_idx, &draft)
             }

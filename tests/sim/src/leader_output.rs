@@ -100,6 +100,9 @@ impl ReferenceModel {
         answer: &LeaderResponse,
     ) -> Result<(), String> {
         use AppendOutcome::{AlreadyQueued, Created};
+        if let ClientCallId::Append { id } = call {
+            self.send_options.check_key_answer(id, answer)?;
+        }
         match (call, answer) {
             (ClientCallId::Append { id }, LeaderResponse::Append(Created | AlreadyQueued, _))
                 if !self.was_message_created(id) =>

@@ -33,6 +33,7 @@ mod rng;
 mod rows;
 mod run;
 pub mod scenarios;
+mod send_options;
 mod serve;
 mod settles;
 #[cfg(feature = "planted-bugs")]

@@ -14,6 +14,7 @@ use proto::v1::append_request::What;
 use queue::{DeliveryVerdict, RecipientResult};
 
 use crate::rng::Rng;
+use crate::send_options::ClientOptions;
 
 /// Chunk sizes of a large message, in bytes: within one disk sector, or across several.
 const CHUNK_SIZES_BYTES: [usize; 2] = [700, 5000];
@@ -56,6 +57,7 @@ pub struct GeneratedMessage {
     admissions: Vec<RecipientAdmission>,
     trace: [u64; 3],
     header_bytes: usize,
+    pub options: ClientOptions,
     pub outgoing: OutgoingMessage,
     /// Data still to send: the chunks, then the piece that accompanies the final dot.
     pub pieces: VecDeque<Bytes>,
@@ -105,6 +107,7 @@ impl GeneratedMessage {
             envelope,
             trace: [rng.next(), rng.next(), rng.next()],
             header_bytes: header.len(),
+            options: ClientOptions::default(),
             outgoing,
             pieces,
         }
@@ -134,6 +137,7 @@ impl GeneratedMessage {
             self.trace,
         );
         facts.header_size = (self.outgoing.trace_bytes() + self.header_bytes) as u32;
+        self.options.add_to(&mut facts);
         self.outgoing.final_request(facts, piece)
     }
 }
@@ -205,5 +209,6 @@ pub fn sample_recipient_result(recipient: u32, verdict: DeliveryVerdict) -> Reci
         smart_host: false,
         reason: None,
         suppressed: false,
+        source_address: "192.0.2.25".into(),
     }
 }

@@ -17,6 +17,7 @@ use crate::leader_output::CommittedFacts;
 use crate::members::MembershipHistory;
 use crate::recipients::RecipientTracker;
 use crate::records::KeyValueRecordsModel;
+use crate::send_options::SendOptionsModel;
 
 /// The committed log, the state derived from it, and what clients and remote servers have seen.
 #[derive(Default)]
@@ -39,6 +40,7 @@ pub struct ReferenceModel {
     pub recipients: RecipientTracker,
     /// The replicated key-value records that the queue must contain.
     pub records: KeyValueRecordsModel,
+    pub send_options: SendOptionsModel,
     /// Items on hold.
     pub(crate) held: BTreeSet<ItemId>,
     /// The recipients that remote servers accepted with 250.
@@ -168,6 +170,8 @@ impl ReferenceModel {
             }
             self.check_applied_entry(index, entry, effects, &before)?;
             self.track_effects(entry, effects)?;
+            let now = self.rows.shard_state().time;
+            self.send_options.check_entry(entry, effects, now)?;
             if let Command::Records(batch) = &entry.command {
                 self.records
                     .check_batch(index, batch, effects, &mut self.rows)?;
@@ -313,6 +317,7 @@ impl ReferenceModel {
                 self.rows.record_expiries().range(None, 9).len(),
                 0,
             ),
+            ("labels", self.rows.annotations().range(None, 9).len(), 0),
             ("waiting", state.waiting as usize, 0),
             ("leased", state.leased as usize, 0),
             (

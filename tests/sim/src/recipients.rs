@@ -17,6 +17,8 @@ struct SentMessage {
     body: Bytes,
     /// Whether the return path is non-null, so that DSNs are sent.
     has_return_path: bool,
+    /// The labels, and the tenant that may see them.
+    labels: Option<(v1::Labels, String)>,
     recipients: BTreeMap<RecipientId, ExpectedRecipient>,
 }
 
@@ -67,6 +69,7 @@ impl RecipientTracker {
                     body: body.into(),
                     has_return_path: !facts.return_path.is_empty(),
                     recipients: expected_recipients(id, &facts),
+                    labels: facts.labels.map(|labels| (labels, facts.submitter_tenant)),
                 };
                 self.sent.insert(id, sent);
             }
@@ -95,6 +98,16 @@ impl RecipientTracker {
         };
         if handout.body != sent.body {
             return Err(format!("{item} is handed out with another body"));
+        }
+        let visible = sent
+            .labels
+            .as_ref()
+            .filter(|(_, tenant)| *tenant == message.tenant);
+        if message.labels.as_ref() != visible.map(|(labels, _)| labels) {
+            return Err(format!(
+                "{item} is handed out with the labels {:?}",
+                message.labels
+            ));
         }
         for recipient in &handout.recipients {
             let number = recipient.recipient;

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use leader::ShardRows;
 use message::{Destination, Ulid};
 use queue::{
-    ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts, DueIndexKey, Item, ItemId,
-    LeaseSession, LeaseSessionId, LeasedItemRow, MemoryRows, Message, Recipient, RecipientId,
-    Record, RecordExpiry, Rows, ShardState, Table, TimerKey,
+    AnnotationPart, ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts,
+    DueIndexKey, IdempotencyKey, IdempotencyRecord, Item, ItemId, LeaseSession, LeaseSessionId,
+    LeasedItemRow, MemoryRows, Message, Recipient, RecipientId, Record, RecordExpiry, Rows,
+    ShardState, Table, TimerKey, Timestamp,
 };
 use wal::RecordLocation;
 
@@ -73,5 +74,14 @@ impl Rows for RowsWithLocations<'_> {
     }
     fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()> {
         self.rows.record_expiries()
+    }
+    fn annotations(&mut self) -> &mut dyn Table<(Ulid, u32), AnnotationPart> {
+        self.rows.annotations()
+    }
+    fn idempotency_keys(&mut self) -> &mut dyn Table<IdempotencyKey, IdempotencyRecord> {
+        self.rows.idempotency_keys()
+    }
+    fn idempotency_expiries(&mut self) -> &mut dyn Table<(Timestamp, IdempotencyKey), ()> {
+        self.rows.idempotency_expiries()
     }
 }

@@ -116,6 +116,28 @@ pub fn all_bugs() -> Vec<Bug> {
             "a rewritten record expires at its former time";
         RecordsUnlimited: Scenario(scenarios::a_shard_holds_a_limited_number_of_records),
             "a shard takes more records than its limit";
+        KeyUnchecked: Scenario(scenarios::racing_requests_with_one_key_queue_one_message),
+            "two appends in flight with one key both queue a message";
+        KeyExpiresEarly: Scenario(scenarios::a_key_is_remembered_for_a_day),
+            "an idempotency key is forgotten after half an hour";
+        KeyDigestIgnored: Scenario(scenarios::racing_requests_with_one_key_queue_one_message),
+            "another request under a used key counts as a retry";
+        OldKeyExpiryKept: Scenario(scenarios::a_key_is_remembered_for_a_day),
+            "a key that is used again expires at its former time";
+        DuplicateKeepsChunks: Scenario(scenarios::a_repeated_upload_is_freed),
+            "the chunks of a repeated upload stay";
+        ScheduleIgnored: Scenario(scenarios::scheduled_mail_waits_for_its_time),
+            "scheduled mail is due at once";
+        RetrySendsEarly: Scenario(scenarios::scheduled_mail_waits_for_its_time),
+            "a retry or a release makes scheduled mail due";
+        ScheduleNotAligned: Scenario(scenarios::a_retry_makes_up_for_lost_time),
+            "scheduled mail stays late after a long outage";
+        AnnotationsLeak: Scenario(scenarios::labels_and_rewritten_addresses_are_handed_out),
+            "a tenant that only receives a message sees its labels";
+        AnnotationsStay: Scenario(scenarios::labels_and_rewritten_addresses_are_handed_out),
+            "labels stay after their message has left";
+        TenantsIgnored: Scenario(scenarios::a_node_leases_only_its_tenants_mail),
+            "a delivery node gets mail of tenants that it did not ask for";
     });
     // The state machine would reject what the leader bugs Hasty and PassesStale propose, so they
     // are injected only together with matching state machine bugs, at the end of this function.
@@ -193,6 +215,20 @@ pub fn all_bugs() -> Vec<Bug> {
             "a full disk refuses to delete or replace records";
         ExpiredRecordsStay: Scenario(scenarios::records_expire_without_writes),
             "expired records stay until somebody writes";
+        KeyAnsweredAtCommit: Scenario(scenarios::racing_requests_with_one_key_queue_one_message),
+            "an append with a key is acknowledged before its key is checked";
+        FullRefusesDuplicates: Scenario(scenarios::a_key_is_remembered_for_a_day),
+            "a full disk refuses a request that is already queued";
+        ExpiredKeysStay: Scenario(scenarios::expired_keys_leave_an_idle_shard),
+            "expired keys stay in an idle shard";
+        ExpiryFromArrival: Scenario(scenarios::scheduled_mail_waits_for_its_time),
+            "the lifetime of scheduled mail counts from its arrival";
+        SendTimeByClusterTime: Scenario(scenarios::scheduled_mail_waits_for_the_wall_clock),
+            "scheduled mail does not wait for the wall clock";
+        ItemReturnPathIgnored: Scenario(scenarios::labels_and_rewritten_addresses_are_handed_out),
+            "a handout has the message's envelope sender instead of the item's";
+        SourceAddressEarly: Scenario(scenarios::source_address_waits_for_its_version),
+            "a source address is stored before version 6 is in force";
     });
     bugs.extend(listed! {
         lease: Lease;

@@ -410,6 +410,14 @@ impl Simulation {
                         };
                         self.handle_append_response(e, call, answer);
                     }
+                    (SimulatedClient::Edge(e), LeaderResponse::Duplicate(original)) => {
+                        let answer = v1::AppendAnswer {
+                            outcome: v1::AppendOutcome::Duplicate.into(),
+                            original: proto::ulid_bytes(original),
+                            ..Default::default()
+                        };
+                        self.handle_append_response(e, call, answer);
+                    }
                     (
                         SimulatedClient::Delivery(d),
                         LeaderResponse::Settle(outcome, leader_address),

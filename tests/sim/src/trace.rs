@@ -79,6 +79,7 @@ impl EventTrace {
         let word = match answer {
             LeaderResponse::Append(outcome, _) => *outcome as u64,
             LeaderResponse::Settle(outcome, _) => 100 + *outcome as u64,
+            LeaderResponse::Duplicate(original) => original.0 as u64,
             LeaderResponse::Act(_) => 200,
             LeaderResponse::Records(response) => 300 + response.revision,
         };

@@ -88,6 +88,10 @@ pub struct RunStatistics {
     pub digests: u64,
     /// Number of key-value record batches that took effect.
     pub record_batches: u64,
+    /// Number of appends that were in flight together with the first use of their key.
+    pub key_races: u64,
+    /// Number of messages that were queued with a send time.
+    pub scheduled: u64,
     /// Number of changes to the Raft group's replica placement.
     pub placement_changes: u64,
     /// Number of snapshots installed.
@@ -127,6 +131,8 @@ pub struct Simulation {
     pub attempted: u64,
     /// Random source for upgrades, separate from the rest of the simulation.
     pub upgrade_rng: Rng,
+    /// Random source for idempotency keys, labels and send times.
+    pub options_rng: Rng,
     mixed: u64,
     pub churn: Option<NodeChurnState>,
     /// All Lease streams, including broken ones.
@@ -168,12 +174,13 @@ impl Simulation {
             .map(|peer| SimulatedReplica::new(peer, &members, &faults, &mut rng))
             .collect();
         let mut upgrades = Rng::new(seed ^ 0x7665_7273_696F_6E73);
-        // In two of three seeds, some replicas start on an older version: 1, 3 (the first release)
-        // or the second newest.
+        // In two of three seeds, some replicas start on an older version: 1, 3 (the first release),
+        // 4 or 5 (the second release).
         let old = match seed % 6 {
-            1 | 4 => 1,
+            1 => 1,
             2 => 3,
-            _ => queue::version::NEWEST - 1,
+            4 => 4,
+            _ => 5,
         };
         let mut mixed = 0;
         for replica in &mut replicas {
@@ -214,6 +221,7 @@ impl Simulation {
             skewed_replica: None,
             attempted: 0,
             upgrade_rng: upgrades,
+            options_rng: Rng::new(seed ^ 0x6F_7074_696F_6E73),
             mixed,
             addresses: (0..count)
                 .map(|replica_idx| replica_idx.to_string())
@@ -264,6 +272,8 @@ impl Simulation {
             version: self.model.rows.shard_state().active_version(),
             digests: self.model.digests.len() as u64,
             record_batches: self.model.records.applied.len() as u64,
+            key_races: self.model.send_options.races,
+            scheduled: self.model.send_options.send_times.len() as u64,
             placement_changes: self.churn.as_ref().map_or(0, |churn| churn.moves),
             snapshots: self.snapshots,
             hash: self.trace.hash(),

@@ -119,6 +119,10 @@ fn replicas_of_two_versions_raise_the_version_together() {
     assert!(mixed.count() > 8, "hardly any run began with two versions");
     let batches: u64 = runs.iter().map(|outcome| outcome.record_batches).sum();
     assert!(batches > 100, "only {batches} batches of records");
+    let races: u64 = runs.iter().map(|outcome| outcome.key_races).sum();
+    assert!(races > 10, "only {races} appends raced for a key");
+    let scheduled: u64 = runs.iter().map(|outcome| outcome.scheduled).sum();
+    assert!(scheduled > 50, "only {scheduled} messages had a send time");
     for outcome in runs {
         assert_eq!(outcome.version, queue::version::NEWEST);
         // A leader compares digests a few seconds after its election, and then every ten minutes.

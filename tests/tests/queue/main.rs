@@ -10,5 +10,6 @@ mod overdue;
 mod records;
 mod renewal;
 mod room;
+mod send_options;
 mod tenants;
 mod upgrade;

@@ -327,6 +327,8 @@ impl DeliveryItem {
 pub(crate) struct AttemptInfo {
     pub(crate) host: String,
     pub(crate) address: String,
+    /// The local IP address of the connection. Empty if there was none.
+    pub(crate) source_address: String,
     pub(crate) smart_host: bool,
     pub(crate) connect_ms: u32,
     pub(crate) total_ms: u32,
@@ -358,6 +360,7 @@ impl AttemptInfo {
         v1::RecipientResult {
             remote_host: self.host.clone(),
             remote_address: self.address.clone(),
+            source_address: self.source_address.clone(),
             smart_host: self.smart_host,
             connect_ms: self.connect_ms,
             total_ms: self.total_ms,

@@ -24,6 +24,24 @@ pub(crate) const DAY_MS: u64 = 86_400_000;
 /// days; later mail to the address is spam.
 pub(crate) const ADDRESS_VALIDITY_MS: u64 = 30 * DAY_MS;
 
+/// Like [`ADDRESS_VALIDITY_MS`], for scheduled mail. The address has no room for the send time, so
+/// the latest possible one is assumed.
+const SCHEDULED_ADDRESS_VALIDITY_MS: u64 =
+    ADDRESS_VALIDITY_MS + proto::limits::SCHEDULE_AHEAD_MAX.as_millis() as u64;
+/// Marks scheduled mail in the item number of an address. A log entry has no room for that many
+/// items.
+pub(crate) const SCHEDULED_ITEM_BIT: u32 = 1 << 15;
+
+/// Returns the Unix time in ms until which a message's signed addresses are valid.
+pub(crate) fn address_expiry_ms(message: Ulid, is_scheduled: bool) -> u64 {
+    let validity_ms = if is_scheduled {
+        SCHEDULED_ADDRESS_VALIDITY_MS
+    } else {
+        ADDRESS_VALIDITY_MS
+    };
+    message.timestamp_ms() + validity_ms
+}
+
 /// The cluster's HMAC key for signing and verifying return paths.
 pub(crate) struct ReturnPathKey(hmac::Key);
 
@@ -32,6 +50,7 @@ pub(crate) struct ReturnPathKey(hmac::Key);
 pub(crate) struct ReturnPathPayload {
     pub(crate) message: Ulid,
     pub(crate) item: u32,
+    pub(crate) is_scheduled: bool,
     sender_tag: [u8; SENDER_TAG_BYTES],
 }
 
@@ -71,9 +90,11 @@ impl ReturnPathKey {
         verify_slices_are_equal(mac, &expected).ok()?;
         let (message, rest) = signed.split_first_chunk::<16>()?;
         let (item, sender_tag) = rest.split_first_chunk::<2>()?;
+        let item = u32::from(u16::from_be_bytes(*item));
         Some(ReturnPathPayload {
             message: Ulid(u128::from_be_bytes(*message)),
-            item: u16::from_be_bytes(*item).into(),
+            item: item & !SCHEDULED_ITEM_BIT,
+            is_scheduled: item & SCHEDULED_ITEM_BIT != 0,
             sender_tag: sender_tag.try_into().ok()?,
         })
     }

@@ -9,7 +9,7 @@ use resource::{Catalog, RecipientDisposition};
 use rpc::QueueClient;
 use rpc::client::{CallError, HISTORY_EVENTS_MAX};
 
-use crate::address::{ADDRESS_VALIDITY_MS, ReturnPathKey, ReturnPathPayload};
+use crate::address::{ReturnPathKey, ReturnPathPayload, address_expiry_ms};
 use crate::original::{OriginalEnvelope, RECIPIENT_EVENT_KINDS};
 use crate::record;
 use crate::report::{Report, mentioned_addresses};
@@ -189,7 +189,7 @@ fn verify_and_parse_report(
             .ok_or(DISCARD_FORGED)?;
         (reference, Report::Complaint(complaint))
     };
-    if incoming.now_ms > reference.message.timestamp_ms() + ADDRESS_VALIDITY_MS {
+    if incoming.now_ms > address_expiry_ms(reference.message, reference.is_scheduled) {
         return Err(DISCARD_EXPIRED);
     }
     Ok((reference, report))
@@ -238,14 +238,15 @@ fn increment_outcome_metric(outcome: &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::address::{DAY_MS, SCHEDULED_ITEM_BIT};
 
     #[test]
     fn an_address_expires() {
         let key = ReturnPathKey::new(b"key");
         let sender = Mailbox::parse("ann@shop.example", false).unwrap();
-        let item = (Ulid::from_parts(1_000, 7), 0);
-        let signed = key.sign("shop", "b.example", item, &sender).unwrap();
-        let at = |now_ms| {
+        let at = |now_ms, item| {
+            let item = (Ulid::from_parts(1_000, 7), item);
+            let signed = key.sign("shop", "b.example", item, &sender).unwrap();
             let incoming = FeedbackMessage {
                 recipient: &signed,
                 tenant: "shop",
@@ -253,9 +254,11 @@ mod tests {
                 now_ms,
                 node: "",
             };
-            verify_and_parse_report(&key, &incoming).err()
+            verify_and_parse_report(&key, &incoming).map(|(found, _)| found.item)
         };
-        assert_eq!(at(1_000 + ADDRESS_VALIDITY_MS), None);
-        assert_eq!(at(1_001 + ADDRESS_VALIDITY_MS), Some(DISCARD_EXPIRED));
+        for (days, item) in [(30, 3), (60, 3 | SCHEDULED_ITEM_BIT)] {
+            assert_eq!(at(1_000 + days * DAY_MS, item), Ok(3));
+            assert_eq!(at(1_001 + days * DAY_MS, item), Err(DISCARD_EXPIRED));
+        }
     }
 }

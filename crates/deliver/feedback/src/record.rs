@@ -13,7 +13,7 @@ use resource::SuppressionSettings;
 use rpc::QueueClient;
 use rpc::client::{CallError, RecordWriteOutcome};
 
-use crate::address::{ADDRESS_VALIDITY_MS, DAY_MS};
+use crate::address::{DAY_MS, address_expiry_ms};
 
 /// Records `event` unless it is already recorded. Returns whether the event is new.
 pub(crate) async fn record_event_once(
@@ -34,7 +34,7 @@ pub(crate) async fn record_event_once(
         value: Some(Bytes::copy_from_slice(&event.time_ms.to_be_bytes())),
         expected: Some(0),
         // Keep the deduplication marker for a day longer than the signed return path is valid.
-        expires_ms: event.message.timestamp_ms() + ADDRESS_VALIDITY_MS + DAY_MS,
+        expires_ms: address_expiry_ms(event.message, event.send_at_ms > 0) + DAY_MS,
     };
     let mut found = records
         .get(shard, vec![marker.key.clone()])

@@ -15,7 +15,7 @@ use rpc::QueueClient;
 use rpc::client::CallError;
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::address::{ADDRESS_VALIDITY_MS, DAY_MS, ReturnPathKey};
+use crate::address::{DAY_MS, ReturnPathKey, SCHEDULED_ITEM_BIT, address_expiry_ms};
 
 /// Name of the record that stores the signing key. No tenant may read it.
 const SIGNING_KEY_RECORD_NAME: &[u8] = b"return-path/-/key";
@@ -26,9 +26,9 @@ const SIGNING_KEY_LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// After loading the return path signing key fails, how long to wait before trying again. Mail does
 /// not wait for the key in the meantime.
 const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum age of a message that gets a signed return path, in ms. For older mail the address would
-/// expire while next hops still retry.
-const SIGNED_MESSAGE_AGE_MS_MAX: u64 = ADDRESS_VALIDITY_MS - 7 * DAY_MS;
+/// Minimum validity left, in ms, for a message to get a signed return path. With less, the address
+/// would expire while next hops still retry.
+const VALIDITY_LEFT_MS_MIN: u64 = 7 * DAY_MS;
 
 /// Why the signing key cannot be loaded.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -69,11 +69,17 @@ impl ReturnPathService {
             return None;
         }
         let domain = catalog.return_path_domain(&message.tenant, sender.destination().as_str())?;
+        let is_scheduled = message.send_at_ms > 0;
+        let expiry_ms = address_expiry_ms(item.0, is_scheduled);
+        let item = (
+            item.0,
+            item.1 | (u32::from(is_scheduled) * SCHEDULED_ITEM_BIT),
+        );
         let signed = if catalog.event_history_settings().days == 0 {
             Err("history_off")
         } else if !queue.records_client().is_supported() {
             Err("old_format")
-        } else if handout.cluster_time_ms > item.0.timestamp_ms() + SIGNED_MESSAGE_AGE_MS_MAX {
+        } else if handout.cluster_time_ms + VALIDITY_LEFT_MS_MIN > expiry_ms {
             Err("too_old")
         } else {
             match self.key(queue).await {

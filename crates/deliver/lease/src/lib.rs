@@ -306,6 +306,7 @@ impl LeaseManager {
                     items: link.items,
                     bytes: link.bytes,
                     classes: Vec::new(),
+                    tenants: Vec::new(),
                 };
                 (link.items, link.bytes) = (0, 0);
                 out.push(Effect::Send(address.clone(), Request::Credit(credit)));

@@ -121,6 +121,7 @@ fn envelope_json(found: &SalvagedMessage) -> Value {
                     let result = recipient.result.as_ref();
                     json!({
                         "address": &*recipient.address,
+                        "original_address": recipient.original_address.as_deref(),
                         "verdict": result.map(|r| format!("{:?}", r.verdict)),
                         "reply": result.map(|r| format!("{} {}", r.code, message::EnhancedCode::prefix_text(&r.enhanced, &r.text))),
                     })
@@ -129,15 +130,29 @@ fn envelope_json(found: &SalvagedMessage) -> Value {
             json!({
                 "item": id.number, "destination": item.destination.to_string(), "state": format_item_state(&item.state),
                 "attempts": item.attempts, "reason": &*item.reason, "recipients": recipients,
+                "return_path": &**item.envelope_sender(message),
             })
         })
         .collect();
-    json!({
+    let mut envelope = json!({
         "message": found.id.to_string(), "tenant": &*message.tenant, "class": &*message.class,
         "return_path": &*message.return_path, "arrived_ms": message.arrived.0, "expires_ms": message.expires.0,
         "size": message.size, "digest": format!("{:?}", message.digest), "eight_bit": message.eight_bit,
         "smtputf8": message.smtputf8, "is_report": message.is_dsn, "items": items,
-    })
+    });
+    if let Some(schedule) = message.schedule {
+        envelope["send_at_ms"] = json!(schedule.send_at.0);
+    }
+    let annotations = found.annotations.clone().unwrap_or_default();
+    if !annotations.original_sender.is_empty() {
+        envelope["original_sender"] = json!(&*annotations.original_sender);
+    }
+    if let Some(labels) = annotations.labels {
+        envelope["tags"] = labels.tags().collect();
+        envelope["metadata"] = labels.metadata().collect();
+        envelope["subject"] = json!(labels.subject());
+    }
+    envelope
 }
 
 /// Formats an item's state for the envelope file. Scripts may parse this text, so it does not

@@ -32,7 +32,7 @@ impl DeliveryAvailability {
         self.available_since.filter(|_| !absent)
     }
 
-    /// Returns the time at which delivery nodes became available, if the message was queued before
+    /// Returns the time at which delivery nodes became available, if the message was due before
     /// then and had less than `min_remaining_ms` left until its expiry.
     pub(super) fn recovery_time_if_overdue(
         &self,
@@ -42,7 +42,7 @@ impl DeliveryAvailability {
     ) -> Option<Timestamp> {
         let since = self.since(now).unwrap_or(now);
         let recovery_time_if_overdue =
-            message.appended < since && message.expires < since.plus_ms(min_remaining_ms);
+            message.first_due() < since && message.expires < since.plus_ms(min_remaining_ms);
         recovery_time_if_overdue.then_some(since)
     }
 }

@@ -242,6 +242,7 @@ mod tests {
             smart_host: false,
             reason: None,
             suppressed: false,
+            source_address: "".into(),
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use message::Destination;
 use proto::v1;
 use proto::v1::lease_request::What as Request;
+use queue::scheduler::MailSelection;
 use queue::{ItemId, LaneKey, LeaseSessionId};
 
 use crate::{LeaseStreamId, LeaseStreams};
@@ -27,8 +28,8 @@ const LIMITED_ITEMS_MAX: usize = 4_000;
 /// A delivery node's flow control preference for one lease session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum FlowControlHint {
-    /// The mail classes that the delivery node accepts. Empty means all.
-    Classes(Vec<Arc<str>>),
+    /// The classes and tenants whose mail the delivery node accepts.
+    Selection(MailSelection),
     /// Maximum number of items that the node may hold leased at once for this destination, per
     /// tenant and class.
     Window(Destination, u32),
@@ -78,11 +79,11 @@ impl LeaseStreams {
             Request::Extend(extend) => extend.shard,
             Request::Retry(retry) => retry.shard,
             Request::Credit(credit) if self.add_credit(id, credit) => {
-                let classes = self.get(id).map(|stream| stream.classes.clone());
+                let selection = self.get(id).map(|stream| stream.selection.clone());
                 return self.route_flow_control_hint(
                     id,
                     None,
-                    FlowControlHint::Classes(classes.unwrap_or_default()),
+                    FlowControlHint::Selection(selection.unwrap_or_default()),
                 );
             }
             Request::Window(window) => {

@@ -18,12 +18,12 @@ use queue::retry::{AttemptHistory, RetryDecision};
 use queue::scheduler::{DeliveryCapacity, Scheduler};
 use queue::version::KEY_VALUE_RECORDS_VERSION;
 use queue::{
-    AdminAction, AdminActionOutcome, AdminItemsCommand, AppendCommand, Command, DeliveryVerdict,
-    DsnItemRecipients, Effect, Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState,
-    ItemTimerCommand, LaneKey, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken, LogEntry,
-    Message, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession, QueuedDsn,
+    AdminAction, AdminActionOutcome, AdminItemsCommand, Annotations, AppendCommand, Command,
+    DeliveryVerdict, DsnItemRecipients, Effect, Item, ItemDeliveryReport, ItemEnvelope, ItemId,
+    ItemState, ItemTimerCommand, LaneKey, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken,
+    LogEntry, Message, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession, QueuedDsn,
     RECORDS_PER_SHARD_MAX, Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite,
-    RecordWriteOutcome, TimerKey, Timestamp, retry, version,
+    RecordWriteOutcome, SendOptions, TimerKey, Timestamp, retry, version,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -90,6 +90,10 @@ const GRANTS_PER_ENTRY_MAX: usize = 256;
 /// Bodies up to this many bytes are sent along with the leased item. Larger ones are fetched by
 /// range.
 pub const INLINE_BODY_BYTES_MAX: u64 = 1 << 20;
+
+/// How often, in ms, scheduled mail that is due in cluster time is compared with the wall clock,
+/// which may be corrected at any time.
+const SEND_TIME_RECHECK_MS: u64 = 30_000;
 
 /// Lease deadline for a small item, after which the leader checks that the node is still working on
 /// it. RFC 5321 4.5.3.2.6 allows ten minutes after the final dot.
@@ -575,6 +579,10 @@ impl Leader {
             | Effect::UploadGone { message } => {
                 self.in_flight.remove(message);
             }
+            Effect::KeyReused { message, .. } => {
+                self.in_flight.remove(message);
+                cx.bodies.remove(message);
+            }
             Effect::Conflict { message } => {
                 self.in_flight.remove(message);
                 tracing::error!(%message, "received two different message bodies with the same message ID; keeping the first");
@@ -660,6 +668,21 @@ impl Leader {
                 if let Some(known) = self.duplicate_outcome(facts.message, facts.digest, cx.rows) {
                     return cx.out.respond_to_append(request, known);
                 }
+                // The rows hold only committed keys. An append that races with one in flight is
+                // proposed, and `apply` decides.
+                let time = self.cluster_time(cx.now);
+                let reuse = facts
+                    .options
+                    .idempotency
+                    .and_then(|it| it.reuse(cx.rows, time));
+                if let Some(reuse) =
+                    reuse.filter(|_| !(full && planted(Bug::FullRefusesDuplicates)))
+                {
+                    if cx.rows.uploads().get(&facts.message).is_some() {
+                        self.discard_upload(facts.message, PendingProposalWork::Internal, cx);
+                    }
+                    return cx.out.respond_to_key_reuse(request, reuse);
+                }
                 // The message needs a state machine version that this shard has not activated yet,
                 // although the edge node already knows of it. The edge node will retry.
                 if facts.min_version() > cx.rows.shard_state().active_version()
@@ -725,8 +748,18 @@ impl Leader {
         if cx.rows.uploads().get(&message).is_none() || self.in_flight.contains(&message) {
             return cx.out.respond_to_append(request, AppendOutcome::UploadGone);
         }
-        // Discard the upload by proposing an Append that does not match its chunks, which has that
-        // effect in every state machine version.
+        let waiter = PendingProposalWork::Append(request, message, CreditReservation::default());
+        self.discard_upload(message, waiter, cx);
+    }
+
+    /// Proposes an Append that does not match the upload's chunks, which discards them in every
+    /// state machine version.
+    fn discard_upload<R>(
+        &mut self,
+        message: Ulid,
+        waiter: PendingProposalWork,
+        cx: &mut LeaderContext<'_, R>,
+    ) {
         let facts = MessageEnvelope {
             message,
             tenant: "".into(),
@@ -745,15 +778,16 @@ impl Leader {
             trace_context: "".into(),
             arrived: self.cluster_time(cx.now),
             dsn: None,
+            options: SendOptions::default(),
         };
         let append = AppendCommand {
             expires: facts.arrived,
             delay_notice_at: None,
             express_grants: Vec::new(),
+            due: None,
             facts,
         };
         let command = Command::Append(Box::new(append));
-        let waiter = PendingProposalWork::Append(request, message, CreditReservation::default());
         self.propose(command, Bytes::new(), waiter, cx);
     }
 
@@ -808,27 +842,36 @@ impl Leader {
         self.flush_delivery_results(cx);
         let time = self.cluster_time(cx.now);
         let mut reserved = CreditReservation::default();
-        let fast = facts.chunks == 0;
-        let grant_to = self.choose_immediate_leases(&facts, cx.streams, time, &mut reserved);
+        let is_inline = facts.chunks == 0;
+        let has_key = facts.options.idempotency.is_some() && !planted(Bug::KeyAnsweredAtCommit);
+        let due = self.future_cluster_time(facts.options.not_before, time);
+        let grant_to = match due {
+            Some(_) => Vec::new(),
+            None => self.choose_immediate_leases(&facts, cx.streams, time, &mut reserved),
+        };
+        let start = due
+            .filter(|_| !planted(Bug::ExpiryFromArrival))
+            .unwrap_or(time);
         let append = AppendCommand {
-            expires: self.policy.retry.expiry_time(time),
-            delay_notice_at: self.policy.retry.delay_notice_at(time),
+            expires: self.policy.retry.expiry_time(start),
+            delay_notice_at: self.policy.retry.delay_notice_at(start),
             express_grants: grant_to,
+            due,
             facts,
         };
         self.in_flight.insert(message);
-        if fast || planted(Bug::HeadForBody) {
+        if is_inline || planted(Bug::HeadForBody) {
             // Cache only unchunked bodies. For a chunked message, `body` holds only the start of
             // the message.
             cx.bodies.insert(message, body.clone());
         }
         let command = Command::Append(Box::new(append));
-        if !fast {
+        if !is_inline || has_key {
             let waiter = PendingProposalWork::Append(request, message, reserved);
             return self.propose(command, body, waiter, cx);
         }
-        // A single-entry Append can only end as Created or AlreadyQueued, both a 250. It is
-        // therefore answered at commit, without waiting for this node's fsync or apply.
+        // A single-entry Append without a key can only end as Created or AlreadyQueued, both a 250.
+        // It is therefore answered at commit, without waiting for this node's fsync or apply.
         let ticket = self.next_proposal_id();
         self.waiters.insert(
             ticket,
@@ -847,6 +890,16 @@ impl Leader {
         } else {
             cx.out.at_commit.push((ticket, request))
         }
+    }
+
+    /// Converts a send time from wall time to cluster time. Returns `None` unless it is after
+    /// `time`.
+    fn future_cluster_time(
+        &self,
+        send_at: Option<Timestamp>,
+        time: Timestamp,
+    ) -> Option<Timestamp> {
+        Some(self.clock_offset().to_cluster_time(send_at?.0)).filter(|due| *due > time)
     }
 
     /// Proposes waiting body chunks to the Raft log, up to the limit on chunks in flight.
@@ -961,7 +1014,17 @@ impl Leader {
                 });
             let mut items = Vec::with_capacity(picked.len());
             for item in picked {
-                let size = rows.messages().get(&item.message).map_or(0, |m| m.size);
+                let message = rows.messages().get(&item.message);
+                // Cluster time may have caught up with the wall clock since the Append.
+                let send_at = message.as_ref().and_then(|it| Some(it.schedule?.send_at));
+                if let Some(until) = self.future_cluster_time(send_at, time)
+                    && !planted(Bug::SendTimeByClusterTime)
+                {
+                    let until = until.min(time.plus_ms(SEND_TIME_RECHECK_MS));
+                    self.scheduler.postpone_picked_item(item, until);
+                    continue;
+                }
+                let size = message.map_or(0, |m| m.size);
                 stream.credit_items = stream.credit_items.saturating_sub(1);
                 let bytes = size.min(INLINE_BODY_BYTES_MAX);
                 stream.credit_bytes -= bytes as i64;
@@ -1107,6 +1170,14 @@ impl Leader {
         } else {
             None
         };
+        let annotations = Annotations::load(item.message, &message, rows)
+            .filter(|it| it.are_visible_to(row.tenant(&message), &message))
+            .unwrap_or_default();
+        let return_path = if planted(Bug::ItemReturnPathIgnored) {
+            &message.return_path
+        } else {
+            row.envelope_sender(&message)
+        };
         let handout = v1::Handout {
             item: Some(item_id_to_wire(item)),
             token: grant.0.0,
@@ -1123,7 +1194,7 @@ impl Leader {
                 tenant,
                 class: row.class(&message).to_string(),
                 priority: message.priority.into(),
-                return_path: message.return_path.to_string(),
+                return_path: return_path.to_string(),
                 destination: row.destination.to_string(),
                 size: message.size,
                 digest: Bytes::copy_from_slice(&message.digest.0),
@@ -1135,6 +1206,9 @@ impl Leader {
                 is_report: message.is_dsn,
                 head: head.map(Into::into),
                 dsn: dsn.map(Into::into),
+                send_at_ms: message.send_at_ms(),
+                labels: annotations.labels.map(|labels| labels.to_wire()),
+                original_sender: annotations.original_sender.to_string(),
             }),
         };
         let event = Box::new(v1::LeaseEvent {
@@ -1405,8 +1479,8 @@ impl Leader {
         }
     }
 
-    /// Attaches a lease session to a delivery node's stream, and passes the stream's mail classes
-    /// and per-destination limits to the scheduler.
+    /// Attaches a lease session to a delivery node's stream, and passes the stream's selection of
+    /// mail and per-destination limits to the scheduler.
     fn attach_session_to_stream(
         &mut self,
         id: LeaseStreamId,
@@ -1424,7 +1498,7 @@ impl Leader {
         // on an earlier stream whose end has not been noticed yet.
         self.scheduler.resume_all_lanes(session);
         self.scheduler
-            .connect_session(session, stream.classes.clone());
+            .connect_session(session, stream.selection.clone());
         for (destination, items) in &stream.windows {
             self.scheduler
                 .set_unsettled_item_limit(session, destination, *items);
@@ -1702,6 +1776,14 @@ impl Leader {
     ) {
         if !self.ready {
             return cx.out.respond_to_settle(request, SettleOutcome::Busy);
+        }
+        // Older replicas would store the result without its source address.
+        if cx.rows.shard_state().active_version() < version::SEND_OPTIONS_VERSION
+            && !planted(Bug::SourceAddressEarly)
+        {
+            for result in &mut item.results {
+                result.source_address = Arc::default();
+            }
         }
         // The lease token is newer than this leader's state, so this leader was deposed. Propose
         // the result anyway: the proposal will fail and the node retries at the next leader.
@@ -2060,8 +2142,13 @@ impl Leader {
         since: Timestamp,
         time: Timestamp,
     ) -> bool {
+        // Scheduled mail that still waits for the wall clock is not late.
+        let send_at = message.schedule.map(|schedule| schedule.send_at);
+        if self.future_cluster_time(send_at, time).is_some() {
+            return true;
+        }
         let policy = &self.policy.retry;
-        if message.appended < since && time < since.plus_ms(policy.overdue_grace_ms()) {
+        if message.first_due() < since && time < since.plus_ms(policy.overdue_grace_ms()) {
             return true;
         }
         if time < message.expires {
@@ -2155,7 +2242,8 @@ impl Leader {
         results: &[RecipientResult],
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        let waited = self.wall_ms(cx.now).saturating_sub(message.arrived.0);
+        let since_ms = message.arrived.0.max(message.send_at_ms());
+        let waited = self.wall_ms(cx.now).saturating_sub(since_ms);
         let detail = self.policy.reports.log_addresses;
         let from = RecipientId { item, number: 0 };
         let recipients = cx.rows.recipients();
@@ -2330,6 +2418,8 @@ impl Leader {
                 owner: None,
                 hold: None,
                 dsn: Vec::new(),
+                return_path: None,
+                original_recipients: Vec::new(),
             }],
             size: body.len() as u64,
             digest: Digest::compute(&body),
@@ -2347,6 +2437,7 @@ impl Leader {
             trace_context: message.trace_context.clone(),
             arrived: Timestamp(wall_ms),
             dsn: None,
+            options: SendOptions::default(),
         };
         metrics::counter!("postroad_reports_total", "kind" => reason.metric_label(recipients))
             .increment(1);
@@ -2527,8 +2618,18 @@ impl Leader {
             items,
             actor: truncate_utf8(&request.actor, ACTOR_BYTES_MAX).into(),
             reason: truncate_utf8(&request.reason, ADMIN_REASON_BYTES_MAX).into(),
+            wall_time: self.wall_time_for_schedules(cx),
         });
         self.propose(command, Bytes::new(), PendingProposalWork::Admin(id), cx);
+    }
+
+    /// Returns the wall time for an admin command, if the active version has scheduled mail.
+    fn wall_time_for_schedules(
+        &mut self,
+        cx: &LeaderContext<'_, impl ShardRows>,
+    ) -> Option<Timestamp> {
+        let has_schedules = cx.rows.shard_state().active_version() >= version::SEND_OPTIONS_VERSION;
+        has_schedules.then(|| Timestamp(self.wall_ms(cx.now)))
     }
 
     /// If a hold or drop is pending for a leased item, asks its delivery node to release the lease
@@ -2585,6 +2686,7 @@ impl Leader {
             items,
             actor: truncate_utf8(&actor, ACTOR_BYTES_MAX).into(),
             reason: "".into(),
+            wall_time: None,
         });
         self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
     }
@@ -2611,6 +2713,7 @@ impl Leader {
             items: page.into_iter().map(|(id, _)| id).collect(),
             actor: "".into(),
             reason: "".into(),
+            wall_time: self.wall_time_for_schedules(cx),
         });
         self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
     }
@@ -2695,6 +2798,7 @@ impl Leader {
             items: items.into_iter().map(|(id, _)| id).collect(),
             actor: open.node.clone(),
             reason: CRASH_HOLD_REASON.into(),
+            wall_time: None,
         });
         self.propose(hold, Bytes::new(), PendingProposalWork::Internal, cx);
     }
@@ -2748,6 +2852,15 @@ impl Leader {
             );
             return Some(record_write_rejection(Outcome::OldFormat, text));
         }
+        let needed = batch.min_version();
+        if needed > active_version.max(KEY_VALUE_RECORDS_VERSION) {
+            let text = format!(
+                "unsubscribes and events with tags require storage format version {needed}, but \
+                 shard {shard} uses version {active_version}; run `postroad upgrade` to see what \
+                 the format upgrade is waiting for"
+            );
+            return Some(record_write_rejection(Outcome::OldFormat, text));
+        }
         let creates =
             |write: &RecordWrite| write.value.is_some() && rows.records().get(&write.key).is_none();
         if full && (batch.writes.iter().any(creates) || planted(Bug::FullRefusesDeletes)) {
@@ -2760,11 +2873,13 @@ impl Leader {
         None
     }
 
-    /// Proposes an empty batch of record writes if any key-value records have expired, because
-    /// applying any batch removes some expired records.
+    /// Proposes an empty batch of record writes if any key-value records or idempotency keys have
+    /// expired, because applying any batch removes some of both.
     fn expire_records(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let time = self.cluster_time(cx.now);
-        if cx.rows.shard_state().may_have_expired_records(time) && !planted(Bug::ExpiredRecordsStay)
+        let state = cx.rows.shard_state();
+        if (state.may_have_expired_records(time) && !planted(Bug::ExpiredRecordsStay))
+            || (state.is_key_cleanup_due(time) && !planted(Bug::ExpiredKeysStay))
         {
             let command = Command::Records(RecordBatch::default());
             self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
@@ -2782,8 +2897,8 @@ impl Leader {
         now: Instant,
     ) {
         match hint {
-            FlowControlHint::Classes(classes) => {
-                self.scheduler.connect_session(session, classes.clone())
+            FlowControlHint::Selection(selection) => {
+                self.scheduler.connect_session(session, selection.clone())
             }
             FlowControlHint::Window(destination, items) => {
                 self.scheduler
@@ -3048,7 +3163,14 @@ impl Leader {
             }
             PendingProposalWork::Append(request, _, reserved) => {
                 self.grants.refund_unspent(reserved);
-                cx.out.respond_to_append(request, append_outcome(effects));
+                let reuse = effects.iter().find_map(|effect| match effect {
+                    Effect::KeyReused { reuse, .. } => Some(*reuse),
+                    _ => None,
+                });
+                match reuse {
+                    Some(reuse) => cx.out.respond_to_key_reuse(request, reuse),
+                    None => cx.out.respond_to_append(request, append_outcome(effects)),
+                }
             }
             PendingProposalWork::Chunk(request) => {
                 self.chunks.mark_chunk_completed();
@@ -3224,7 +3346,7 @@ impl ConsistencyCheckProgress {
     }
 }
 
-/// Returns the outcome of an applied Append for a chunked message.
+/// Returns the outcome of an applied Append whose idempotency key, if any, was unused.
 pub(super) fn append_outcome(effects: &[Effect]) -> AppendOutcome {
     let outcome_of = |effect: &Effect| match effect {
         Effect::Created { .. } => Some(AppendOutcome::Created),
@@ -3268,6 +3390,7 @@ fn unfinished_recipients(
             recipient: id.number,
             address: r.address.to_string(),
             dsn: r.dsn.as_deref().filter(|_| with_dsn).map(Into::into),
+            original_address: r.original_address.as_deref().unwrap_or_default().to_owned(),
         })
         .collect()
 }
@@ -3327,7 +3450,10 @@ fn session_ended_event(session: LeaseSessionId, reason: &str) -> What {
 
 /// Returns a result's approximate encoded size, in bytes.
 fn result_bytes(result: &RecipientResult) -> usize {
-    64 + result.text.len() + result.enhanced.len() + result.remote_host.len()
+    64 + result.text.len()
+        + result.enhanced.len()
+        + result.remote_host.len()
+        + result.source_address.len()
 }
 
 /// Returns the recipients that fail permanently with this delivery result: those rejected by a
@@ -3515,6 +3641,7 @@ fn admin_action_response(effects: &[Effect]) -> v1::ActResponse {
                 response.marked += 1;
                 response.marked_items.push(item_id_to_wire(*item));
             }
+            AdminActionOutcome::Scheduled => response.scheduled += 1,
             AdminActionOutcome::Missing => response.missing += 1,
         }
     }
@@ -3614,6 +3741,7 @@ mod given_up_tests {
             smart_host: false,
             reason: None,
             suppressed: false,
+            source_address: "".into(),
         };
         let before = [
             None,
@@ -3628,6 +3756,7 @@ mod given_up_tests {
                 result,
                 dsn: None,
                 unreported_since: None,
+                original_address: None,
             };
             (RecipientId { item, number }, Arc::new(recipient))
         });

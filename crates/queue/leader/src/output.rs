@@ -4,6 +4,7 @@
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::{AppendOutcome, SettleOutcome};
+use queue::KeyReuse;
 use replica::node::Proposal;
 
 use super::PendingHeaderRead;
@@ -32,6 +33,8 @@ pub struct LeaderOutput {
 pub enum LeaderResponse {
     /// Response on an Append stream, with the new leader's address if known.
     Append(AppendOutcome, String),
+    /// Response on an Append stream to a repeated request, with the ID that the first one queued.
+    Duplicate(message::Ulid),
     /// Response on a Settle stream, with the new leader's address if known.
     Settle(SettleOutcome, String),
     /// Response to an admin action.
@@ -44,6 +47,16 @@ impl LeaderOutput {
     pub(super) fn respond_to_append(&mut self, request: RequestId, outcome: AppendOutcome) {
         let answer = LeaderResponse::Append(outcome, String::new());
         self.answers.push((request, answer));
+    }
+
+    pub(super) fn respond_to_key_reuse(&mut self, request: RequestId, reuse: KeyReuse) {
+        match reuse {
+            KeyReuse::Duplicate(original) => {
+                self.answers
+                    .push((request, LeaderResponse::Duplicate(original)));
+            }
+            KeyReuse::Conflict => self.respond_to_append(request, AppendOutcome::KeyConflict),
+        }
     }
 
     pub(super) fn respond_to_settle(&mut self, request: RequestId, outcome: SettleOutcome) {

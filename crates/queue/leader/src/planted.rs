@@ -42,7 +42,7 @@ pub enum PlantedBug {
     HeadForBody,
     /// A bounce lists only the first of several failed recipients.
     NamesOne,
-    /// An append that needs state machine version 4 is accepted before that version is active.
+    /// An append that needs a newer state machine version is accepted before that version is active.
     AppendsEarly,
     /// A delivery node that does not support the active version gets a lease session.
     OldNodeServed,
@@ -86,6 +86,20 @@ pub enum PlantedBug {
     FollowsClockJump,
     /// The age of a message id is measured in cluster time instead of wall time.
     StaleByClusterTime,
+    /// An append with an idempotency key is acknowledged at commit, before its key is checked.
+    KeyAnsweredAtCommit,
+    /// A retry with a used idempotency key is refused when the disks are full.
+    FullRefusesDuplicates,
+    /// Expired idempotency keys stay until the shard has other entries.
+    ExpiredKeysStay,
+    /// The lifetime of scheduled mail counts from its arrival.
+    ExpiryFromArrival,
+    /// Scheduled mail is sent when cluster time is there, although wall time is not.
+    SendTimeByClusterTime,
+    /// A leased item is sent with the message's envelope sender instead of the item's own.
+    ItemReturnPathIgnored,
+    /// A result's source address is written before state machine version 6 is active.
+    SourceAddressEarly,
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use message::Destination;
 use proto::v1;
 use proto::v1::lease_event::What;
+use queue::scheduler::MailSelection;
 use queue::{ItemId, LeaseSessionId};
 
 use crate::{LeaderOutput, LeaseStreamId};
@@ -29,8 +30,8 @@ pub struct LeaseStream {
     pub supported_version: u32,
     /// Remaining flow-control credit in body bytes. The last item sent may make it negative.
     pub credit_bytes: i64,
-    /// Accepted mail classes. Empty means all.
-    pub classes: Vec<Arc<str>>,
+    /// The classes and tenants whose mail the node accepts.
+    pub selection: MailSelection,
     /// The attached lease sessions, by shard.
     pub sessions: BTreeMap<u32, LeaseSessionId>,
     /// How many times a lease session has attached to the stream, by shard.
@@ -73,7 +74,7 @@ impl LeaseStreams {
             credit_items: 0,
             supported_version: proto::version::state_machine(hello.state_machine),
             credit_bytes: 0,
-            classes: Vec::new(),
+            selection: MailSelection::default(),
             sessions: BTreeMap::new(),
             attachments: BTreeMap::new(),
             windows: BTreeMap::new(),
@@ -156,8 +157,8 @@ impl LeaseStreams {
             .any(|s| s.credit_items > 0 && s.credit_bytes > 0 && !s.sessions.is_empty())
     }
 
-    /// Adds flow-control credit to a stream. Returns `true` if the mail classes that its node
-    /// accepts have changed.
+    /// Adds flow-control credit to a stream. Returns `true` if the selection of mail that its
+    /// node accepts has changed.
     pub fn add_credit(&mut self, id: LeaseStreamId, credit: &v1::Credit) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
@@ -169,9 +170,12 @@ impl LeaseStreams {
             .credit_bytes
             .saturating_add(bytes)
             .min(CREDIT_BYTES_MAX);
-        let classes: Vec<Arc<str>> = credit.classes.iter().map(|c| c.as_str().into()).collect();
-        let changed = classes != stream.classes;
-        stream.classes = classes;
+        let selection = MailSelection {
+            classes: credit.classes.iter().map(|it| it.as_str().into()).collect(),
+            tenants: credit.tenants.iter().map(|it| it.as_str().into()).collect(),
+        };
+        let changed = selection != stream.selection;
+        stream.selection = selection;
         changed
     }
 
@@ -277,6 +281,7 @@ mod tests {
                 items: u32::MAX,
                 bytes: u64::MAX,
                 classes: Vec::new(),
+                tenants: Vec::new(),
             };
             streams.add_credit(1, &all);
         }

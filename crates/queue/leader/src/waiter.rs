@@ -11,7 +11,7 @@ pub(super) enum PendingProposalWork {
     /// An append whose response is sent when its log entry commits. Only bookkeeping remains when
     /// the entry is applied.
     AnsweredAtCommit(Ulid, CreditReservation),
-    /// An Append of a chunked message.
+    /// An Append whose outcome only `apply` knows: it has chunks or an idempotency key.
     Append(RequestId, Ulid, CreditReservation),
     Chunk(RequestId),
     Settle(Vec<RequestId>),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use message::Ulid;
 use queue::control::raft_group_of_replica;
-use queue::{Item, ItemId, Message, Recipient, Rows};
+use queue::{Annotations, Item, ItemId, Message, Recipient, Rows};
 use replica::state::{FLUSH_THRESHOLD_BYTES, GroupState, MetadataStore, StoreConfig};
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
 use wal::{EntryKind, RealDisk, SalvageScan};
@@ -55,6 +55,8 @@ pub struct SalvagedMessage {
     pub id: Ulid,
     /// The message envelope.
     pub message: Arc<Message>,
+    /// The labels and the original sender, if there are any.
+    pub annotations: Option<Annotations>,
     /// The remaining queue items and their recipients.
     pub items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
     /// The message content, or a description of the part that is unreadable.
@@ -239,6 +241,7 @@ fn salvage_messages(
             let read_items = read_message_items(rows, id, &message);
             on_message(SalvagedMessage {
                 id,
+                annotations: Annotations::load(id, &message, rows),
                 message,
                 items: read_items,
                 body: read_body,

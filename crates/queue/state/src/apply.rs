@@ -9,6 +9,7 @@ use events::{AcceptanceDetails, DeliveryAttempt, Event, EventDetail, EventId, Ev
 use message::{Digest, Ulid};
 
 use crate::history::{EventRecorder, EventSubject, attempt_count, attempt_from_result};
+use crate::idempotency::{KEYS_EXPIRED_PER_ENTRY_MAX, expire_keys};
 use crate::planted::{PlantedBug, opinion, planted};
 use crate::record_quota::{
     decode_usage_counter, record_size_delta, tenant_of_suppression_key, usage_counter_key,
@@ -18,13 +19,13 @@ use crate::records::{
     RecordWriteOutcome,
 };
 use crate::{
-    AdminAction, AdminActionOutcome, AdminItemsCommand, AppendCommand, AppendTimeLeaseGrant,
-    BodyExtent, CarriedOverLease, ChunkedUpload, Command, DedupeExpiryKey, DedupeRecord,
-    DeliveryVerdict, DestinationItemCounts, DsnItemRecipients, DueIndexKey, Effect, Item,
-    ItemDeliveryReport, ItemEnvelope, ItemId, ItemState, ItemTimerCommand, LeaseBatch,
+    AdminAction, AdminActionOutcome, AdminItemsCommand, Annotations, AppendCommand,
+    AppendTimeLeaseGrant, BodyExtent, CarriedOverLease, ChunkedUpload, Command, DedupeExpiryKey,
+    DedupeRecord, DeliveryVerdict, DestinationItemCounts, DsnItemRecipients, DueIndexKey, Effect,
+    Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState, ItemTimerCommand, LeaseBatch,
     LeaseGrantBatch, LeaseSession, LeaseSessionId, LeaseToken, LeasedItemRow, LogEntry, Message,
     MessageDsnCommand, MessageEnvelope, MessageOutcome, OpenSession, PendingAdminAction,
-    PendingDsn, QueuedDsn, Recipient, RecipientId, RecipientResult, Rows, SettleOutcome,
+    PendingDsn, QueuedDsn, Recipient, RecipientId, RecipientResult, Rows, Schedule, SettleOutcome,
     ShardState, TimerKey, Timestamp, version,
 };
 
@@ -163,6 +164,16 @@ impl ShardApplier<'_> {
             });
             return;
         }
+        let idempotency = facts.options.idempotency.as_ref();
+        if let Some(reuse) = idempotency.and_then(|it| it.reuse(self.rows, self.now))
+            && !planted(PlantedBug::KeyUnchecked)
+        {
+            let message = facts.message;
+            if !planted(PlantedBug::DuplicateKeepsChunks) {
+                self.drop_upload(message);
+            }
+            return self.emit_effect(Effect::KeyReused { message, reuse });
+        }
         let body = match facts.chunks {
             0 => {
                 self.drop_upload(facts.message);
@@ -196,8 +207,13 @@ impl ShardApplier<'_> {
                 }
             }
         };
+        if let Some(idempotency) = idempotency {
+            idempotency.store(facts.message, self.rows, &mut self.state);
+        }
+        let schedule = facts.options.not_before.zip(append.due);
         self.create_message(NewMessage {
             facts,
+            schedule: schedule.map(|(send_at, due)| Schedule { send_at, due }),
             body,
             expires: append.expires,
             notice: append.delay_notice_at,
@@ -223,6 +239,7 @@ impl ShardApplier<'_> {
             });
             self.create_message(NewMessage {
                 facts: &report.facts,
+                schedule: None,
                 body,
                 expires: report.expires,
                 notice: None,
@@ -256,6 +273,8 @@ impl ShardApplier<'_> {
     fn create_message(&mut self, new: NewMessage<'_>) {
         let facts = new.facts;
         let id = facts.message;
+        let annotations = facts.options.annotations.as_ref();
+        let annotation_parts = annotations.map_or(0, |it| it.store(id, self.rows));
         let message = Message {
             tenant: facts.tenant.clone(),
             class: facts.class.clone(),
@@ -292,6 +311,8 @@ impl ShardApplier<'_> {
                 any.then(Default::default)
             }),
             pending_dsn: None,
+            schedule: new.schedule,
+            annotation_parts,
         };
         self.state.messages = self.state.messages.saturating_add(1);
         self.state.bytes = self.state.bytes.saturating_add(facts.size);
@@ -331,6 +352,7 @@ impl ShardApplier<'_> {
                     result: None,
                     dsn: dsn.map(|(_, dsn)| dsn.clone()),
                     unreported_since: None,
+                    original_address: facts.original_recipient(number).cloned(),
                 },
             );
         }
@@ -339,7 +361,13 @@ impl ShardApplier<'_> {
         let express = grant_to.iter().find(|grant| grant.number == id.number);
         let hold = facts.hold.as_ref();
         let hold = hold.filter(|_| !planted(PlantedBug::HoldIgnored));
-        let grant = express.filter(|grant| hold.is_none() && self.session_exists(grant.session));
+        let due = if planted(PlantedBug::ScheduleIgnored) {
+            self.now
+        } else {
+            message.first_due().max(self.now)
+        };
+        let is_ready = hold.is_none() && due == self.now;
+        let grant = express.filter(|grant| is_ready && self.session_exists(grant.session));
         let state = match (hold, grant) {
             (Some(reason), _) => ItemState::Held {
                 reason: reason.clone(),
@@ -349,7 +377,7 @@ impl ShardApplier<'_> {
                 token,
                 deadline: grant.deadline,
             },
-            (None, None) => ItemState::Waiting { due: self.now },
+            (None, None) => ItemState::Waiting { due },
         };
         if let (Some(express), None) = (express, grant) {
             self.emit_effect(Effect::GrantSkipped {
@@ -373,8 +401,9 @@ impl ShardApplier<'_> {
             reason: "".into(),
             owner: facts.owner.clone(),
             unreported: 0,
+            return_path: facts.return_path.clone(),
         };
-        self.record_accepted_events((id, &item, message), &facts.recipients);
+        self.record_accepted_events((id, &item, message), facts);
         let granted = grant.map(|grant| (grant, item.lane_key(message)));
         self.transition_item(id, None, Some(item), message);
         if let Some((grant, lane)) = granted {
@@ -751,6 +780,11 @@ impl ShardApplier<'_> {
     /// Removes a message whose last item has ended.
     pub(crate) fn finish_message(&mut self, id: Ulid, message: &Message, outcome: MessageOutcome) {
         self.rows.messages().delete(&id);
+        if !planted(PlantedBug::AnnotationsStay) {
+            for part in 0..message.annotation_parts {
+                self.rows.annotations().delete(&(id, part));
+            }
+        }
         self.state.messages = self.state.messages.saturating_sub(1);
         self.state.bytes = self.state.bytes.saturating_sub(message.size);
         if let Some(pending_dsn) = message.pending_dsn {
@@ -786,7 +820,10 @@ impl ShardApplier<'_> {
             }
             None => {
                 // Clamp the due time to between now and the message's expiry.
-                let due = due.min(message.expires).max(self.now);
+                let mut due = due.min(message.expires).max(self.now);
+                if !planted(PlantedBug::RetrySendsEarly) {
+                    due = due.max(message.first_due());
+                }
                 item.owner = item.owner.filter(|_| !planted(PlantedBug::OwnerForgotten));
                 self.set_retry_time_on_events(id, due);
                 item.state = ItemState::Waiting { due };
@@ -1677,6 +1714,9 @@ impl ShardApplier<'_> {
 impl ShardApplier<'_> {
     fn apply_admin_command(&mut self, admin: &AdminItemsCommand) {
         for id in &admin.items {
+            if let Some(wall_time) = admin.wall_time {
+                self.align_schedule(id.message, wall_time);
+            }
             let done = match self.item_with_message(*id) {
                 Some((item, message)) => self.apply_admin_to_item(*id, &item, &message, admin),
                 None => AdminActionOutcome::Missing,
@@ -1685,6 +1725,30 @@ impl ShardApplier<'_> {
                 item: *id,
                 outcome: done,
             });
+        }
+    }
+
+    /// Moves up a scheduled message's due time to its send time. Cluster time leaves out a long
+    /// outage, which would otherwise make all scheduled mail late by that long.
+    fn align_schedule(&mut self, id: Ulid, wall_time: Timestamp) {
+        let Some(message) = self.rows.messages().get(&id) else {
+            return;
+        };
+        let Some(schedule) = message.schedule else {
+            return;
+        };
+        let due = self
+            .now
+            .plus_ms(schedule.send_at.0.saturating_sub(wall_time.0));
+        if due < schedule.due && !planted(PlantedBug::ScheduleNotAligned) {
+            let schedule = Some(Schedule { due, ..schedule });
+            self.rows.messages().put(
+                id,
+                Message {
+                    schedule,
+                    ..(*message).clone()
+                },
+            );
         }
     }
 
@@ -1734,6 +1798,14 @@ impl ShardApplier<'_> {
                 if matches!(before.pending_action, Some(PendingAdminAction::Hold { .. })) =>
             {
                 self.set_pending_action(id, item, None);
+            }
+            (AdminAction::Retry, ItemState::Waiting { due })
+                if message.first_due() > self.now && !planted(PlantedBug::RetrySendsEarly) =>
+            {
+                if *due > message.first_due() {
+                    self.requeue_or_apply_pending_action(id, before, item, message, self.now);
+                }
+                return AdminActionOutcome::Scheduled;
             }
             (AdminAction::Retry, ItemState::Waiting { due }) if *due > self.now => {
                 self.requeue_or_apply_pending_action(id, before, item, message, self.now);
@@ -1913,7 +1985,7 @@ impl ShardApplier<'_> {
         recorder.events.push(event);
     }
 
-    fn record_accepted_events(&mut self, subject: EventSubject<'_>, recipients: &[Arc<str>]) {
+    fn record_accepted_events(&mut self, subject: EventSubject<'_>, facts: &ItemEnvelope) {
         let (_, item, message) = subject;
         if self.recorder.is_none() || (message.is_dsn && planted(PlantedBug::ReportWithoutEvent)) {
             return;
@@ -1929,10 +2001,11 @@ impl ShardApplier<'_> {
         });
         let shared = std::iter::repeat_n(
             (Arc::<str>::from(origin.edge.as_str()), detail),
-            recipients.len(),
+            facts.recipients.len(),
         );
-        for (address, (node, detail)) in recipients.iter().zip(shared) {
-            self.record_event(subject, EventKind::Accepted, address, node, detail);
+        for ((number, address), (node, detail)) in (0..).zip(&facts.recipients).zip(shared) {
+            let addresses = (address, facts.original_recipient(number));
+            self.record_event(subject, EventKind::Accepted, addresses, node, detail);
         }
         if let ItemState::Held { reason } = &item.state {
             self.record_action_events(subject, EventKind::Held, "", reason);
@@ -1975,7 +2048,7 @@ impl ShardApplier<'_> {
         self.record_event(
             subject,
             kind,
-            &row.address,
+            row.addresses(),
             node,
             EventDetail::Attempt(attempt),
         );
@@ -1995,7 +2068,7 @@ impl ShardApplier<'_> {
                 ..DeliveryAttempt::default()
             });
             let node = self.session_node_name(session);
-            self.record_event(subject, EventKind::Deferred, &row.address, node, detail);
+            self.record_event(subject, EventKind::Deferred, row.addresses(), node, detail);
         }
     }
 
@@ -2038,7 +2111,7 @@ impl ShardApplier<'_> {
             let node = settle
                 .map(|settle| self.session_node_name(settle.session))
                 .unwrap_or_default();
-            self.record_event(subject, EventKind::Expired, &row.address, node, detail);
+            self.record_event(subject, EventKind::Expired, row.addresses(), node, detail);
         }
     }
 
@@ -2058,7 +2131,7 @@ impl ShardApplier<'_> {
                 actor: actor.into(),
                 reason: reason.into(),
             };
-            self.record_event(subject, kind, &row.address, Arc::default(), detail);
+            self.record_event(subject, kind, row.addresses(), Arc::default(), detail);
         }
     }
 
@@ -2066,11 +2139,12 @@ impl ShardApplier<'_> {
         &mut self,
         subject: EventSubject<'_>,
         kind: EventKind,
-        recipient: &Arc<str>,
+        (recipient, original_recipient): (&Arc<str>, Option<&Arc<str>>),
         node: Arc<str>,
         detail: EventDetail,
     ) {
         let (id, item, message) = subject;
+        let annotations = self.annotations_for_event(subject);
         self.push_event(Event {
             id: EventId::default(),
             time_ms: 0,
@@ -2083,9 +2157,34 @@ impl ShardApplier<'_> {
             tenant: item.tenant(message).clone(),
             class: item.class(message).clone(),
             accepted_ms: message.appended.0,
+            send_at_ms: message.send_at_ms(),
+            labels: annotations.labels,
+            original_sender: annotations.original_sender,
+            original_recipient: original_recipient.cloned().unwrap_or_default(),
             node,
             detail,
         });
+    }
+
+    /// Returns the message's annotations if the item's tenant may see them, or else empty ones.
+    fn annotations_for_event(&mut self, (id, item, message): EventSubject<'_>) -> Annotations {
+        let Some(recorder) = self
+            .recorder
+            .as_mut()
+            .filter(|_| message.annotation_parts > 0)
+        else {
+            return Annotations::default();
+        };
+        recorder.annotations.take_if(|(of, _)| *of != id.message);
+        let (_, annotations) = recorder.annotations.get_or_insert_with(|| {
+            let stored = Annotations::load(id.message, message, self.rows);
+            (id.message, stored.unwrap_or_default())
+        });
+        if annotations.are_visible_to(item.tenant(message), message) {
+            annotations.clone()
+        } else {
+            Annotations::default()
+        }
     }
 
     /// Returns the queue item's recipients that have no final outcome yet, with their indexes.
@@ -2144,6 +2243,7 @@ impl ShardApplier<'_> {
 /// The inputs for creating a message, from a client or as a DSN.
 struct NewMessage<'a> {
     pub(crate) facts: &'a MessageEnvelope,
+    schedule: Option<Schedule>,
     pub(crate) body: Vec<BodyExtent>,
     pub(crate) expires: Timestamp,
     notice: Option<Timestamp>,
@@ -2180,6 +2280,12 @@ fn apply_entry(
     };
     shard.apply_command(&entry.command);
     shard.expire_dedupe_records();
+    // An idle shard's leader proposes empty record batches to clear a day's keys in good time.
+    let keys_max = match entry.command {
+        Command::Records(_) => RECORDS_EXPIRED_MAX,
+        _ => KEYS_EXPIRED_PER_ENTRY_MAX,
+    };
+    expire_keys(shard.rows, &mut shard.state, keys_max);
     debug_assert_eq!(
         shard.state.time, shard.now,
         "a state transition must not change the cluster time"

@@ -7,8 +7,8 @@ use message::{
     Ulid,
 };
 
-use crate::RecordBatch;
 use crate::planted::{PlantedBug as Bug, planted};
+use crate::{Annotations, Idempotency, RecordBatch};
 
 /// Cluster time, or another instant, in milliseconds since the Unix epoch. Due times compare only
 /// with cluster time.
@@ -147,6 +147,19 @@ pub struct MessageEnvelope {
     /// The sender's DSN parameters (RFC 3461). `None` if there are none for the message or any
     /// recipient. Requires state machine version 4.
     pub dsn: Option<Arc<MessageDsnParams>>,
+    /// Anything but the default requires state machine version 6.
+    pub options: SendOptions,
+}
+
+/// What a submitter can ask for beyond the envelope.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct SendOptions {
+    /// The labels and the original sender, if there are any.
+    pub annotations: Option<Arc<Annotations>>,
+    /// Makes a repeated request queue nothing, even under a new message ID.
+    pub idempotency: Option<Idempotency>,
+    /// The wall time before which the message is not sent.
+    pub not_before: Option<Timestamp>,
 }
 
 impl MessageEnvelope {
@@ -192,6 +205,23 @@ pub struct ItemEnvelope {
     /// DSN parameters of the recipients that have any, by recipient index. Requires state machine
     /// version 4.
     pub dsn: Vec<(u32, Arc<RecipientDsnParams>)>,
+    /// Overrides the message's envelope sender in this item's SMTP transaction. The queue's own
+    /// DSNs still go to the message's. Requires state machine version 6.
+    pub return_path: Option<Arc<str>>,
+    /// The addresses before rewriting of the recipients that were rewritten, by recipient index.
+    /// Requires state machine version 6.
+    pub original_recipients: Vec<(u32, Arc<str>)>,
+}
+
+impl ItemEnvelope {
+    /// Returns the address before rewriting of the recipient with this index, if it was rewritten.
+    pub fn original_recipient(&self, number: u32) -> Option<&Arc<str>> {
+        let found = self
+            .original_recipients
+            .iter()
+            .find(|(of, _)| *of == number);
+        found.map(|(_, address)| address)
+    }
 }
 
 /// The tenant, class and principal to which mail is attributed.
@@ -247,6 +277,8 @@ pub struct AppendCommand {
     /// Leases granted in the same entry, as a fast path. Ignored if the message already exists, the
     /// lease session is gone or the item is unknown.
     pub express_grants: Vec<AppendTimeLeaseGrant>,
+    /// [`SendOptions::not_before`] in cluster time, or `None` if the message is due now.
+    pub due: Option<Timestamp>,
 }
 
 /// A lease granted in the same log entry that appends the message, which saves a separate entry for
@@ -381,6 +413,8 @@ pub struct RecipientResult {
     pub reason: Option<events::Reason>,
     /// Nothing was sent, because the recipient is on the suppression list.
     pub suppressed: bool,
+    /// The local IP address of the connection, or empty. Requires state machine version 6.
+    pub source_address: Arc<str>,
 }
 
 /// Maximum size of a result's text in bytes. Each result is its own row, and rows stay below 1 KiB.
@@ -456,4 +490,7 @@ pub struct AdminItemsCommand {
     pub actor: Arc<str>,
     /// The reason that the user gave for the action.
     pub reason: Arc<str>,
+    /// The leader's wall time. If cluster time has fallen behind it since a scheduled message was
+    /// appended, the message's due time moves up. Requires state machine version 6.
+    pub wall_time: Option<Timestamp>,
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use message::{Destination, Ulid};
 
 use crate::{
-    BodyExtent, ItemId, LaneKey, LeaseSessionId, LeaseToken, RecordChanges, RecordWriteOutcome,
-    Timestamp,
+    BodyExtent, ItemId, KeyReuse, LaneKey, LeaseSessionId, LeaseToken, RecordChanges,
+    RecordWriteOutcome, Timestamp,
 };
 
 /// One effect of an applied entry.
@@ -29,6 +29,13 @@ pub enum Effect {
     Conflict {
         /// The message ID.
         message: Ulid,
+    },
+    /// An Append had an idempotency key that is in use, and queued nothing.
+    KeyReused {
+        /// The ID of the message that was not queued.
+        message: Ulid,
+        /// Whether the Append repeats the first request.
+        reuse: KeyReuse,
     },
     /// An Append referred to chunks that are missing.
     UploadGone {
@@ -221,6 +228,8 @@ pub enum AdminActionOutcome {
     /// The item is leased, so the action takes effect when the lease ends. A retry records nothing,
     /// since an attempt is in progress.
     Marked,
+    /// A retry did not make the item due, because the message's send time has not come.
+    Scheduled,
     /// There is no such item, or nothing to change.
     Missing,
 }

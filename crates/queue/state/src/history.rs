@@ -6,8 +6,9 @@
 use std::sync::Arc;
 
 use events::{DeliveryAttempt, Event};
+use message::Ulid;
 
-use crate::{Item, ItemId, LeaseSessionId, Message, RecipientResult};
+use crate::{Annotations, Item, ItemId, LeaseSessionId, Message, RecipientResult};
 
 /// Collects the message history events of one log entry.
 pub(crate) struct EventRecorder<'a> {
@@ -18,6 +19,8 @@ pub(crate) struct EventRecorder<'a> {
     /// The most recently looked-up lease session and its delivery node's name. The delivery results
     /// in one log entry usually share a session.
     pub(super) node: Option<(LeaseSessionId, Arc<str>)>,
+    /// The most recently read annotations, so that a message's events share one copy.
+    pub(super) annotations: Option<(Ulid, Annotations)>,
 }
 
 impl<'a> EventRecorder<'a> {
@@ -27,6 +30,7 @@ impl<'a> EventRecorder<'a> {
             first: events.len(),
             events,
             node: None,
+            annotations: None,
         }
     }
 }
@@ -67,5 +71,6 @@ pub(super) fn attempt_from_result(result: &RecipientResult, number: u32) -> Deli
         retry_at_ms: 0,
         ambiguous: result.ambiguous,
         supersedes_failure: false,
+        source_address: result.source_address.clone(),
     }
 }

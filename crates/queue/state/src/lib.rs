@@ -17,6 +17,7 @@
 //! policy or randomness, and writes the result into the [`Command`]. `apply` uses no clock, random
 //! source or I/O. The implementation of [`Rows`] must handle storage errors.
 
+mod annotations;
 mod apply;
 mod cluster_id;
 mod command;
@@ -24,6 +25,7 @@ pub mod config;
 pub mod control;
 mod effect;
 mod history;
+mod idempotency;
 mod planted;
 mod record_quota;
 mod records;
@@ -34,6 +36,7 @@ pub mod scheduler;
 pub mod version;
 pub mod view;
 
+pub use annotations::*;
 pub use apply::{
     DEDUPE_WINDOW_MS, DSN_BATCH_DELAY_MS, LOST_ATTEMPTS_MAX, UPLOAD_CHUNKS_MAX, UPLOAD_IDLE_MS,
     apply, apply_with_events,
@@ -41,6 +44,7 @@ pub use apply::{
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use command::*;
 pub use effect::*;
+pub use idempotency::*;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{PlantedBug, plant};
 pub use record_quota::{SUPPRESSION_LIST_BYTES_MAX, USAGE_COUNTER_KEY_PREFIX};

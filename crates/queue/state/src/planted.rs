@@ -62,6 +62,29 @@ pub enum PlantedBug {
     OldExpiryKept,
     /// A shard accepts more records than its limit.
     RecordsUnlimited,
+    /// An append is applied without a look at its idempotency key, so that only the leader's check
+    /// remains, which does not see entries in flight.
+    KeyUnchecked,
+    /// An idempotency key is forgotten as soon as its message's ID.
+    KeyExpiresEarly,
+    /// A different request under a used idempotency key counts as a retry.
+    KeyDigestIgnored,
+    /// An idempotency key that is used again after its expiry is removed at its former expiry time.
+    OldKeyExpiryKept,
+    /// The chunks of an upload stay although its idempotency key was already used.
+    DuplicateKeepsChunks,
+    /// A scheduled message is due at once.
+    ScheduleIgnored,
+    /// A retry or a release makes scheduled mail due before its send time.
+    RetrySendsEarly,
+    /// Scheduled mail stays late after cluster time has fallen behind the wall clock.
+    ScheduleNotAligned,
+    /// A tenant that only receives a message sees its labels.
+    AnnotationsLeak,
+    /// A message's labels stay after it has left the queue.
+    AnnotationsStay,
+    /// A delivery node gets mail of tenants that it did not ask for.
+    TenantsIgnored,
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -38,7 +38,7 @@ pub struct Message {
     pub return_path: Arc<str>,
     /// Arrival time by the edge's wall clock.
     pub arrived: Timestamp,
-    /// Cluster time of the Append, from which the message's age is measured.
+    /// Cluster time of the Append.
     pub appended: Timestamp,
     /// When any undelivered recipients fail.
     pub expires: Timestamp,
@@ -73,9 +73,33 @@ pub struct Message {
     pub dsn: Option<Arc<MessageDsnParams>>,
     /// The DSN that is still to be sent for recipients that have a final outcome.
     pub pending_dsn: Option<PendingDsn>,
+    /// Set if the message was submitted with a send time in the future.
+    pub schedule: Option<Schedule>,
+    /// Number of rows that hold the message's [`crate::Annotations`].
+    pub annotation_parts: u32,
+}
+
+/// The time before which a message is not sent, on both clocks. They can drift apart after the
+/// Append, and the message waits for both.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Schedule {
+    /// The wall time that the submitter asked for.
+    pub send_at: Timestamp,
+    /// The same instant in cluster time.
+    pub due: Timestamp,
 }
 
 impl Message {
+    /// Returns the cluster time at which the message first becomes due. Its age counts from then.
+    pub fn first_due(&self) -> Timestamp {
+        self.schedule.map_or(self.appended, |schedule| schedule.due)
+    }
+
+    /// Returns the wall time in ms for which the message was scheduled, or 0.
+    pub fn send_at_ms(&self) -> u64 {
+        self.schedule.map_or(0, |schedule| schedule.send_at.0)
+    }
+
     /// Returns the expected digest of the body.
     pub fn body_digest(&self) -> BodyDigest {
         BodyDigest {
@@ -128,9 +152,16 @@ pub struct Item {
     /// Number of recipients that have a final outcome for which the sender has not been sent a DSN
     /// yet.
     pub unreported: u32,
+    /// Overrides the message's envelope sender in this item's SMTP transaction.
+    pub return_path: Option<Arc<str>>,
 }
 
 impl Item {
+    /// Returns the address to send in MAIL FROM. Empty for the null path.
+    pub fn envelope_sender<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
+        self.return_path.as_ref().unwrap_or(&message.return_path)
+    }
+
     /// Returns the tenant that owns the item.
     pub fn tenant<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
         self.owner
@@ -231,9 +262,16 @@ pub struct Recipient {
     /// When the recipient got its final outcome, if the sender has not been sent the DSN for it
     /// yet.
     pub unreported_since: Option<Timestamp>,
+    /// The address as the submitter gave it, if it was rewritten.
+    pub original_address: Option<Arc<str>>,
 }
 
 impl Recipient {
+    /// Returns the address and, if it was rewritten, the original address.
+    pub(crate) fn addresses(&self) -> (&Arc<str>, Option<&Arc<str>>) {
+        (&self.address, self.original_address.as_ref())
+    }
+
     /// Whether the recipient has a final outcome.
     pub fn has_final_outcome(&self) -> bool {
         let verdict = self.result.as_ref().map(|result| result.verdict);
@@ -415,6 +453,8 @@ pub struct ShardState {
     pub records: u64,
     /// Lower bound of the record expiry index (`record_expiries`). `None` if the index is empty.
     pub next_record_expiry: Option<crate::RecordExpiry>,
+    /// Lower bound of the expiry index of idempotency keys. `None` if the index is empty.
+    pub next_key_expiry: Option<Timestamp>,
 }
 
 /// The ID of a message, which is the key of its stored row.

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use message::{Destination, Ulid};
 
 use crate::{
-    ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts, DueIndexKey, Item, ItemId,
-    LeaseSession, LeaseSessionId, LeasedItemRow, Message, Recipient, RecipientId, Record,
-    RecordExpiry, ShardState, TimerKey,
+    AnnotationPart, ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts,
+    DueIndexKey, IdempotencyKey, IdempotencyRecord, Item, ItemId, LeaseSession, LeaseSessionId,
+    LeasedItemRow, Message, Recipient, RecipientId, Record, RecordExpiry, ShardState, TimerKey,
+    Timestamp,
 };
 
 /// An ordered table. Rows are shared, never changed in place.
@@ -60,6 +61,12 @@ pub trait Rows {
     fn records(&mut self) -> &mut dyn Table<Bytes, Record>;
     /// Returns the expiry index of the key-value records, ordered by expiry time.
     fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()>;
+    /// The parts of each message's [`crate::Annotations`], by message and part number.
+    fn annotations(&mut self) -> &mut dyn Table<(Ulid, u32), AnnotationPart>;
+    /// Idempotency keys, including expired ones that are not removed yet.
+    fn idempotency_keys(&mut self) -> &mut dyn Table<IdempotencyKey, IdempotencyRecord>;
+    /// The expiry index of the idempotency keys, ordered by expiry time.
+    fn idempotency_expiries(&mut self) -> &mut dyn Table<(Timestamp, IdempotencyKey), ()>;
 }
 
 impl<K: Ord + Clone, V> Table<K, V> for BTreeMap<K, Arc<V>> {
@@ -105,6 +112,9 @@ pub struct MemoryRows {
     timers: BTreeMap<TimerKey, Arc<()>>,
     records: BTreeMap<Bytes, Arc<Record>>,
     record_expiries: BTreeMap<(RecordExpiry, Bytes), Arc<()>>,
+    annotations: BTreeMap<(Ulid, u32), Arc<AnnotationPart>>,
+    idempotency_keys: BTreeMap<IdempotencyKey, Arc<IdempotencyRecord>>,
+    idempotency_expiries: BTreeMap<(Timestamp, IdempotencyKey), Arc<()>>,
 }
 
 impl Rows for MemoryRows {
@@ -155,5 +165,14 @@ impl Rows for MemoryRows {
     }
     fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()> {
         &mut self.record_expiries
+    }
+    fn annotations(&mut self) -> &mut dyn Table<(Ulid, u32), AnnotationPart> {
+        &mut self.annotations
+    }
+    fn idempotency_keys(&mut self) -> &mut dyn Table<IdempotencyKey, IdempotencyRecord> {
+        &mut self.idempotency_keys
+    }
+    fn idempotency_expiries(&mut self) -> &mut dyn Table<(Timestamp, IdempotencyKey), ()> {
+        &mut self.idempotency_expiries
     }
 }

@@ -64,6 +64,7 @@ use crate::{DueIndexKey, Effect, ItemId, LaneKey, LeaseSessionId, Rows, Timestam
 
 pub use consumer::{
     BYTE_SHARE_DIVISOR, DEFAULT_UNSETTLED_ITEMS_PER_LANE, FLOW_CONTROLLED_DESTINATIONS_MAX,
+    MailSelection,
 };
 pub use lane::PICKS_PER_LOW_PRIORITY_TURN;
 pub use survey::{SKIPPED_RANGE_READ_INTERVAL_MS, SKIPPED_ROWS_PER_READ};
@@ -172,11 +173,11 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// Registers a lease session's stream. `classes` lists the mail classes it accepts; empty means
-    /// all. Calling it again changes the classes.
-    pub fn connect_session(&mut self, session: LeaseSessionId, classes: Vec<Arc<str>>) {
+    /// Registers a lease session's stream, with the mail that it accepts. Calling it again changes
+    /// the selection.
+    pub fn connect_session(&mut self, session: LeaseSessionId, selection: MailSelection) {
         let consumer = self.consumers.entry(session).or_default();
-        if !consumer.connect(classes) {
+        if !consumer.connect(selection) {
             return;
         }
         for (id, lane) in self.lanes.lanes_with_due_items() {
@@ -498,6 +499,7 @@ impl Scheduler {
             }
             Effect::AlreadyQueued { message }
             | Effect::Conflict { message }
+            | Effect::KeyReused { message, .. }
             | Effect::UploadGone { message } => {
                 self.release_append_reservations(*message);
             }
@@ -838,6 +840,21 @@ impl Scheduler {
         self.picked.insert(item, picked);
         self.postponed.insert((until, item));
         true
+    }
+
+    /// Takes back an item that was just picked, and postpones it until `until`. It is not limited
+    /// like [`Scheduler::postpone`], because the caller must not lease the item.
+    pub fn postpone_picked_item(&mut self, item: ItemId, until: Timestamp) {
+        let Some(picked) = self.remove_pending_grant(item) else {
+            return;
+        };
+        let postponed = PendingGrant {
+            session: PLACEHOLDER_SESSION_ID,
+            postponed_until: Some(until),
+            ..picked
+        };
+        self.picked.insert(item, postponed);
+        self.postponed.insert((until, item));
     }
 
     /// Cancels an item's postponement.

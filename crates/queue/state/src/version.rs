@@ -15,13 +15,16 @@
 //!   fields that the relay prepends are stored separately. DSN parameters are kept, and one DSN
 //!   covers all recipients. Nodes record their machine.
 //! - Version 5: each shard stores key-value records. Adds `Records`.
+//! - Version 6: each shard remembers idempotency keys. A message may have a send time, labels and
+//!   its addresses before rewriting, an item its own envelope sender, and a result the address that
+//!   it was sent from.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{PlantedBug, planted};
-use crate::{Command, ItemEnvelope, MessageEnvelope, ShardState};
+use crate::{Command, ItemEnvelope, MessageEnvelope, SendOptions, ShardState};
 
 /// The newest state machine version that this program supports.
-pub const NEWEST: u32 = 5;
+pub const NEWEST: u32 = 6;
 
 /// The first state machine version in which a delayed request to open a lease session is ignored if
 /// a later one was applied. In earlier versions, each request supersedes the sessions before it in
@@ -39,6 +42,10 @@ pub const BATCHED_DSNS_VERSION: u32 = 4;
 /// The first state machine version in which shards store key-value records.
 pub const KEY_VALUE_RECORDS_VERSION: u32 = 5;
 
+/// The first state machine version that stores [`SendOptions`], an item's own envelope sender,
+/// original recipients and source addresses.
+pub const SEND_OPTIONS_VERSION: u32 = 6;
+
 /// From this version, an upgrade also needs support from edge and delivery nodes and approval by
 /// the control group's leader (`leader/src/upgrade.rs`). In earlier ones, only the group's voters
 /// must support it.
@@ -52,8 +59,18 @@ impl Command {
             Command::SetVersion { version } => (*version).max(2),
             Command::VerifyDigest { .. } => 2,
             Command::Report(_) => BATCHED_DSNS_VERSION,
-            Command::Records(_) => KEY_VALUE_RECORDS_VERSION,
+            Command::Records(batch) => batch.min_version(),
+            Command::Append(append) if append.due.is_some() => SEND_OPTIONS_VERSION,
             Command::Append(append) => append.facts.min_version(),
+            Command::Admin(admin) if admin.wall_time.is_some() => SEND_OPTIONS_VERSION,
+            Command::Settle(items) => {
+                let mut results = items.iter().flat_map(|item| &item.results);
+                if results.any(|result| !result.source_address.is_empty()) {
+                    SEND_OPTIONS_VERSION
+                } else {
+                    1
+                }
+            }
             _ => 1,
         }
     }
@@ -65,7 +82,12 @@ impl MessageEnvelope {
         let more = |item: &ItemEnvelope| {
             item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty()
         };
-        if self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
+        let is_rewritten = |item: &ItemEnvelope| {
+            item.return_path.is_some() || !item.original_recipients.is_empty()
+        };
+        if self.options != SendOptions::default() || self.items.iter().any(is_rewritten) {
+            SEND_OPTIONS_VERSION
+        } else if self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
             BATCHED_DSNS_VERSION
         } else {
             1

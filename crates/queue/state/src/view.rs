@@ -106,6 +106,8 @@ pub struct ItemFilter {
     pub arrived_until: Option<Timestamp>,
     /// Only items that expire at or before this time.
     pub expires_until: Option<Timestamp>,
+    /// Only items without a send time after this wall time.
+    pub send_at_until: Option<Timestamp>,
 }
 
 /// A queue item in a listing, with its message and recipients.
@@ -225,6 +227,7 @@ fn list_item_if_matching(
     let until = |limit: Option<Timestamp>, time| limit.is_none_or(|limit| time <= limit);
     if !until(filter.arrived_until, message.arrived)
         || !until(filter.expires_until, message.expires)
+        || !until(filter.send_at_until, Timestamp(message.send_at_ms()))
     {
         return None;
     }

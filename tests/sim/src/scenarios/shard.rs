@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use leader::{
     AppendOperation, BodyCache, DsnSettings, Leader, LeaderConfig, LeaderContext,
-    LeaderEnvironment, LeaderOutput, LeaseStreams, OutgoingLeaseMessage, RetryAndDsnPolicy,
+    LeaderEnvironment, LeaderOutput, LeaseRequestRouting, LeaseStreams, OutgoingLeaseMessage,
+    RetryAndDsnPolicy,
 };
 use message::Ulid;
 use proto::v1;
@@ -50,6 +51,7 @@ pub struct ShardFixture {
     pub rows: MemoryRows,
     pub out: LeaderOutput,
     pub queued_dsns: Vec<QueuedDsn>,
+    pub events: Vec<events::Event>,
 }
 
 impl ShardFixture {
@@ -90,6 +92,7 @@ impl ShardFixture {
             rows,
             out: LeaderOutput::default(),
             queued_dsns: Vec::new(),
+            events: Vec::new(),
         };
         let hello = v1::LeaseHello {
             node: "delivery-1".into(),
@@ -102,6 +105,7 @@ impl ShardFixture {
             items: 100,
             bytes: 1 << 24,
             classes: Vec::new(),
+            tenants: Vec::new(),
         };
         shard.streams.add_credit(1, &credit);
         shard.with_leader(|leader, cx| leader.start_serving(cx));
@@ -117,7 +121,11 @@ impl ShardFixture {
     /// Creates a shard at the newest state machine version, appends the message, and leases all of
     /// its items.
     pub fn with_leased_message(facts: MessageEnvelope) -> ShardFixture {
-        let mut shard = ShardFixture::new(NEWEST, NEWEST);
+        ShardFixture::with_leased_message_at_version(NEWEST, facts)
+    }
+
+    pub fn with_leased_message_at_version(version: u32, facts: MessageEnvelope) -> ShardFixture {
+        let mut shard = ShardFixture::new(version, NEWEST);
         shard.append_message(facts);
         for (item, row) in shard.rows.items().range(None, 100) {
             let ItemState::Leased { session, token, .. } = row.state else {
@@ -150,7 +158,7 @@ impl ShardFixture {
     pub fn apply_entry(&mut self, entry: &LogEntry, ticket: Option<u64>) {
         self.index += 1;
         let index = self.index;
-        let effects = queue::apply(&mut self.rows, index, entry);
+        let effects = queue::apply_with_events(&mut self.rows, 0, index, entry, &mut self.events);
         self.with_leader(|leader, cx| leader.applied((index, 1), ticket, &effects, cx));
     }
 
@@ -198,6 +206,29 @@ impl ShardFixture {
             self.with_leader(|leader, cx| leader.run_pending_work(environment, cx));
             self.apply_proposals();
         }
+    }
+
+    /// Moves the clock while the leader does no work and the delivery node sends no keepalive.
+    pub fn skip_seconds(&mut self, seconds: u64) {
+        self.seconds += seconds;
+    }
+
+    /// Returns the true time in ms.
+    pub fn wall_ms(&self) -> u64 {
+        START_WALL_MS + self.seconds * 1000
+    }
+
+    /// Makes the delivery node ask only for the mail of these tenants.
+    pub fn select_tenants(&mut self, tenants: &[&str]) {
+        let credit = Request::Credit(v1::Credit {
+            tenants: tenants.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        });
+        let routing = self.streams.route_request(1, credit);
+        let LeaseRequestRouting::FlowControlHint(sessions, hint) = routing else {
+            panic!("the selection is not passed on: {routing:?}");
+        };
+        self.with_leader(|leader, cx| leader.apply_flow_control_hint(sessions[0].1, &hint, cx.now));
     }
 
     pub fn append_message(&mut self, facts: MessageEnvelope) {
@@ -275,6 +306,8 @@ pub fn sample_envelope(items: usize, recipients: usize) -> MessageEnvelope {
             owner: None,
             hold: None,
             dsn: Vec::new(),
+            return_path: None,
+            original_recipients: Vec::new(),
         }
     };
     MessageEnvelope {
@@ -295,6 +328,7 @@ pub fn sample_envelope(items: usize, recipients: usize) -> MessageEnvelope {
         trace_context: "".into(),
         arrived: Timestamp(START_WALL_MS),
         dsn: None,
+        options: Default::default(),
     }
 }
 
@@ -322,5 +356,6 @@ pub fn result_for_reply_code(code: u16) -> RecipientResult {
         smart_host: false,
         reason: None,
         suppressed: false,
+        source_address: "".into(),
     }
 }

@@ -406,6 +406,7 @@ impl AdminClient {
             sum.marked += done.marked;
             sum.marked_items.extend(done.marked_items);
             sum.missing += done.missing;
+            sum.scheduled += done.scheduled;
         }
         Ok(sum)
     }

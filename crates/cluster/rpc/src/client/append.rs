@@ -1,10 +1,11 @@
 //! The client side of the Append RPC, which edge (SMTP listener) nodes use to add a message to the
 //! queue.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use prost::Message;
+use ulid::Ulid;
 
 use super::OpenStreamResult;
 use super::batch_stream::{BatchStream, BatchStreamKind, OutgoingBatches};
@@ -22,6 +23,11 @@ pub enum AppendResult {
     Created,
     /// The message was already queued. Equivalent to [`AppendResult::Created`].
     AlreadyQueued,
+    /// An earlier request with the same idempotency key and digest queued the message with this ID.
+    /// Nothing new was queued.
+    Duplicate(Ulid),
+    /// The idempotency key belongs to a request with another digest. Nothing was queued.
+    KeyConflict,
     /// The chunk is stored, and more chunks are expected.
     ChunkStored,
     /// The queue's disks are full, so nothing was written.
@@ -45,12 +51,19 @@ pub enum AppendResult {
     },
 }
 
+/// Returns `id`, moved to the shard that remembers the idempotency key with this hash. A message
+/// with a key can be appended to no other shard.
+pub fn message_id_for_key(id: Ulid, key: &[u8; 32]) -> Ulid {
+    message::in_shard_of(id, Ulid(key[0].into()))
+}
+
 pub(super) async fn append_with_retries(
     client: &QueueClient,
     shard: u32,
     operation: What,
+    timeout: Duration,
 ) -> AppendResult {
-    let deadline = Instant::now() + client.inner.retry_timeout;
+    let deadline = Instant::now() + timeout.min(client.inner.retry_timeout);
     let mut append = AppendRetryState::new(shard, Some(deadline));
     loop {
         if let Ok(node) = client

@@ -45,7 +45,7 @@ mod settle;
 mod topology;
 
 pub use admin::{AdminClient, QueueSummary, SummaryCompleteness};
-pub use append::AppendResult;
+pub use append::{AppendResult, message_id_for_key};
 pub use config::{
     CONFIG_FEATURE_LEVEL, ConfigChangeSet, ConfigClient, ConfigStream, ConfigUpdate, ConfigView,
     DOMAIN_SUPPRESSION_SINCE, OutdatedNodeError, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutError,
@@ -134,6 +134,8 @@ pub enum CallError {
 #[derive(Clone)]
 pub struct QueueClient {
     inner: Arc<QueueClientShared>,
+    /// The tenant that [`QueueClient::for_tenant`] limited this handle to.
+    tenant: Option<tonic::metadata::AsciiMetadataValue>,
 }
 
 struct QueueClientShared {
@@ -192,11 +194,7 @@ impl ConnectionPool {
             return Ok(node.clone());
         }
         let node = Arc::new(NodeConnection {
-            link: QueueNodeLink {
-                address: address.to_owned(),
-                channel: self.config.route.create_channel(address)?,
-                in_process_node: self.config.local.clone(),
-            },
+            link: QueueNodeLink::new(address, &self.config.route, self.config.local.clone())?,
             appends: OnceLock::new(),
             settles: OnceLock::new(),
         });
@@ -248,6 +246,18 @@ impl QueueClient {
         QueueClient::start(settings, APPEND_DEADLINE)
     }
 
+    /// Returns a handle on the same connections whose Admin, History and Records calls the queue
+    /// nodes limit to one tenant.
+    ///
+    /// # Errors
+    /// The name cannot be sent in a header.
+    pub fn for_tenant(&self, tenant: &str) -> Result<QueueClient, InvalidHeader> {
+        Ok(QueueClient {
+            inner: self.inner.clone(),
+            tenant: Some(route::parse_header_value("tenant name", tenant)?),
+        })
+    }
+
     /// The tenant whose certificate this client presents. `None` for other roles and for a gateway.
     pub fn certificate_tenant(&self) -> Option<String> {
         let QueueTransport::Direct(tls) = &self.inner.nodes.config.route else {
@@ -279,6 +289,7 @@ impl QueueClient {
                 topology_watcher,
                 edge_count: AtomicU32::new(0),
             }),
+            tenant: None,
         }
     }
 
@@ -325,7 +336,17 @@ impl QueueClient {
     /// Appends a message or a chunk of one and waits for the outcome; retries with the same id
     /// until [`APPEND_DEADLINE`].
     pub async fn append(&self, shard: u32, operation: append_request::What) -> AppendResult {
-        append::append_with_retries(self, shard, operation).await
+        self.append_within(shard, operation, Duration::MAX).await
+    }
+
+    /// Like [`QueueClient::append`], but gives up after `timeout` if that is sooner.
+    pub async fn append_within(
+        &self,
+        shard: u32,
+        operation: append_request::What,
+        timeout: Duration,
+    ) -> AppendResult {
+        append::append_with_retries(self, shard, operation, timeout).await
     }
 
     /// Returns the number of edge nodes in the cluster, as last reported by a config watch. At
@@ -376,7 +397,12 @@ impl QueueClient {
             .nodes
             .get(address)
             .map_err(|error| RpcAttemptError::Retryable(error.to_string()))?;
-        match tokio::time::timeout(SINGLE_RPC_TIMEOUT, call(node.link.channel.clone())).await {
+        match tokio::time::timeout(
+            SINGLE_RPC_TIMEOUT,
+            call(node.link.channel_for(self.tenant.as_ref())),
+        )
+        .await
+        {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) if is_permanent_error(&status) => {
                 let error = if matches!(self.inner.nodes.config.route, QueueTransport::Gateway(_)) {

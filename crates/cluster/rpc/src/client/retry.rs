@@ -162,6 +162,11 @@ impl AppendRetryState {
         let result = match answer.outcome() {
             AppendOutcome::Created => AppendResult::Created,
             AppendOutcome::AlreadyQueued => AppendResult::AlreadyQueued,
+            AppendOutcome::Duplicate => match proto::ulid(&answer.original) {
+                Some(original) => AppendResult::Duplicate(original),
+                None => AppendResult::Invalid("the queue named no original message".to_owned()),
+            },
+            AppendOutcome::KeyConflict => AppendResult::KeyConflict,
             AppendOutcome::ChunkStored => AppendResult::ChunkStored,
             AppendOutcome::Full => AppendResult::Full,
             AppendOutcome::Conflict => AppendResult::Conflict,

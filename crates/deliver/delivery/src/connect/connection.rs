@@ -70,6 +70,8 @@ pub(crate) struct Connection {
     write_buffer: BytesMut,
     write_timeout: Duration,
     opened: Instant,
+    /// The local IP address.
+    source_address: String,
     /// The remote host.
     pub(crate) hop: Hop,
     /// Time taken to establish the TCP connection, in milliseconds.
@@ -152,6 +154,8 @@ impl Connection {
         let write_timeout = config.timeouts.block;
         let connect_ms = saturating_millis(now() - start);
         let redact_writes = config.login.is_some();
+        let source = socket.local_addr().map(|own| own.ip().to_canonical());
+        let source_address = source.map(|ip| ip.to_string()).unwrap_or_default();
         let config = hello::with_local_address(&socket, config);
         let (session, socket, tls) = match hop.tls {
             TlsPolicy::Implicit => {
@@ -178,6 +182,7 @@ impl Connection {
             write_buffer,
             write_timeout,
             opened: start,
+            source_address,
             hop,
             connect_ms,
             tls,
@@ -237,6 +242,7 @@ impl Connection {
     /// Returns the details of an attempt on this connection that began at `start`.
     pub(crate) fn attempt_info(&self, start: Instant) -> AttemptInfo {
         AttemptInfo {
+            source_address: self.source_address.clone(),
             tls: self.tls.clone(),
             tls_failure: self.tls_failure.clone(),
             plaintext_reason: self.plaintext_reason,

@@ -112,6 +112,7 @@ impl QuotaReservations {
             account: quota.account.to_string(),
             limit: quota.recipients,
             wanted: wanted.max(quota.recipients / QUOTA_BATCHES_PER_DAY),
+            source_address: String::new(),
         });
         let answer = request.await;
         if let Err(error) = &answer {

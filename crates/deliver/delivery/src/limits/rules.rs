@@ -343,6 +343,8 @@ impl LimitRules {
             ["", provider, destination].contains(&&*pause.provider)
                 && ["", tenant].contains(&&*pause.tenant)
                 && ["", class].contains(&&*pause.class)
+                // This node binds to no source address, so a pause of one is not about its mail.
+                && pause.source_address.is_empty()
                 && end.is_none_or(|end| now < end)
         };
         let pauses = self.manual_pauses.iter().filter(fits);

@@ -14,8 +14,7 @@ pub(crate) fn log_results(
     detail: AddressDetail,
 ) {
     let message = work.handout.message.as_ref();
-    let arrived_ms = message.map_or(0, |message| message.arrived_ms);
-    let seconds = seconds_since(arrived_ms);
+    let seconds = seconds_since(message.map_or(0, v1::HandoutMessage::waiting_since_ms));
     for result in results {
         let to = work.recipient_address(result.recipient);
         let (outcome, event) = message_and_event(result);
@@ -60,9 +59,9 @@ fn format_reply(result: &v1::RecipientResult) -> String {
     }
 }
 
-/// Returns the seconds since a message arrived.
-fn seconds_since(arrived_ms: u64) -> f64 {
-    util::clock::unix_ms().saturating_sub(arrived_ms) as f64 / 1000.0
+/// Returns the seconds since a Unix time in milliseconds.
+fn seconds_since(unix_ms: u64) -> f64 {
+    util::clock::unix_ms().saturating_sub(unix_ms) as f64 / 1000.0
 }
 
 #[cfg(test)]

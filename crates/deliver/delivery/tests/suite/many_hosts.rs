@@ -62,6 +62,8 @@ async fn second_host_is_tried_despite_many_addresses_of_first() {
     let node = env.start_node(env.node_config()).await;
     let result = send_and_get_result(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
+    let source: IpAddr = result.source_address.parse().unwrap();
+    assert!(source.is_loopback(), "{result:?}");
     assert_eq!(good.accepted_messages().len(), 1);
     node.shut_down().await;
 }

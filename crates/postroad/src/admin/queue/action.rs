@@ -98,6 +98,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
         answer.marked += part.marked;
         answer.marked_items.extend(part.marked_items);
         answer.missing += part.missing;
+        answer.scheduled += part.scheduled;
         progress.advance(step.len());
     }
     drop(progress);
@@ -106,9 +107,14 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
     answer.done += done;
     answer.marked = answer.marked.saturating_sub(done);
     match settings.output {
-        Output::Json => print_json(
-            &json!({ "done": answer.done, "marked": answer.marked, "missing": answer.missing }),
-        ),
+        Output::Json => {
+            let mut counts =
+                json!({ "done": answer.done, "marked": answer.marked, "missing": answer.missing });
+            if answer.scheduled > 0 {
+                counts["scheduled"] = answer.scheduled.into();
+            }
+            print_json(&counts)
+        }
         Output::Table => print!("{}", format_result(&words, &answer)),
     }
     Ok(())
@@ -130,7 +136,7 @@ fn require_filter_or_all(verb: &str, narrows: bool, all: bool) -> Result<(), Fai
 /// Formats the result, one line per outcome.
 fn format_result(words: &ActionWording, answer: &ActResponse) -> String {
     let verb = words.verb;
-    if (answer.done, answer.marked, answer.missing) == (0, 0, 0) {
+    if [answer.done, answer.marked, answer.missing, answer.scheduled] == [0; 4] {
         return format!(
             "{verb}: 0 item(s) matched; run `postroad queue list` to see the queued items\n"
         );
@@ -145,6 +151,10 @@ fn format_result(words: &ActionWording, answer: &ActResponse) -> String {
     }
     if answer.missing > 0 {
         text += &format!("{} item(s) were {}\n", answer.missing, words.unaffected);
+    }
+    if answer.scheduled > 0 {
+        let scheduled = answer.scheduled;
+        text += &format!("{scheduled} item(s) are scheduled and wait for their send time\n");
     }
     text
 }
@@ -210,6 +220,7 @@ mod tests {
             done: 3,
             marked: 2,
             missing: 1,
+            scheduled: 4,
             ..ActResponse::default()
         };
         let all = [
@@ -231,6 +242,7 @@ mod tests {
                 "{text}"
             );
             assert!(lines[2].starts_with("1 item(s) were "), "{text}");
+            assert!(lines[3].starts_with("4 item(s) are scheduled"), "{text}");
             let none = format_result(&words, &ActResponse::default());
             assert!(none.starts_with(&format!("{}: 0 item(s) matched", words.verb)));
         }

@@ -103,6 +103,7 @@ impl LeaderHarness {
             items: 10,
             bytes: 1 << 20,
             classes: Vec::new(),
+            tenants: Vec::new(),
         };
         streams.add_credit(1, &credit);
         LeaderHarness {
@@ -241,6 +242,8 @@ fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
             owner: None,
             hold: None,
             dsn: Vec::new(),
+            return_path: None,
+            original_recipients: Vec::new(),
         }],
         size: body.len() as u64,
         digest: message::Digest::compute(body),
@@ -253,6 +256,7 @@ fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
         arrived: Timestamp(START_WALL_MS),
         head: None,
         dsn: None,
+        options: Default::default(),
     }
 }
 
@@ -457,6 +461,7 @@ fn early_lease_grants_do_not_delay_batched_results() {
         items: 1,
         bytes: 1 << 20,
         classes: Vec::new(),
+        tenants: Vec::new(),
     };
     harness.streams.add_credit(1, &credit);
     let environment = LeaderEnvironment {

@@ -40,6 +40,16 @@ pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
     stored.unwrap_or_default().pauses
 }
 
+/// Returns the fields that select a pause's mail. A new pause replaces one with the same scope.
+fn pause_scope(pause: &v1::ManualPause) -> [&str; 4] {
+    [
+        &pause.provider,
+        &pause.tenant,
+        &pause.class,
+        &pause.source_address,
+    ]
+}
+
 /// Applies a pause request. Returns the resulting pauses and, if they changed, the config write
 /// that stores them.
 ///
@@ -55,7 +65,7 @@ pub(crate) fn apply_pause_request(
     let Some(requested) = &request.pause else {
         return Ok((pauses, None));
     };
-    let names = [&requested.provider, &requested.tenant, &requested.class];
+    let names = pause_scope(requested);
     if names.iter().all(|name| name.is_empty()) {
         return Err(PauseError::NoScope);
     }
@@ -63,7 +73,7 @@ pub(crate) fn apply_pause_request(
         return Err(PauseError::NameTooLong);
     }
     let before = pauses.len();
-    pauses.retain(|pause| [&pause.provider, &pause.tenant, &pause.class] != names);
+    pauses.retain(|pause| pause_scope(pause) != names);
     if request.resume && pauses.len() == before {
         return Ok((pauses, None));
     }

@@ -19,7 +19,10 @@ pub struct AppendResponder {
 impl Drop for AppendResponder {
     fn drop(&mut self) {
         if self.permit.is_some() {
-            self.send_and_release_permit(v1::AppendOutcome::Unknown, String::new(), String::new());
+            self.send_and_release_permit(v1::AppendAnswer {
+                outcome: v1::AppendOutcome::Unknown.into(),
+                ..Default::default()
+            });
         }
     }
 }
@@ -37,21 +40,28 @@ impl AppendResponder {
         leader_address: String,
         text: String,
     ) {
-        self.send_and_release_permit(outcome, leader_address, text);
+        self.send_and_release_permit(v1::AppendAnswer {
+            outcome: outcome.into(),
+            leader_address,
+            text,
+            ..Default::default()
+        });
     }
 
-    fn send_and_release_permit(
-        &mut self,
-        outcome: v1::AppendOutcome,
-        leader_address: String,
-        text: String,
-    ) {
+    /// Responds that an earlier request with the same idempotency key queued `original`.
+    pub fn send_duplicate(mut self, original: message::Ulid) {
+        self.send_and_release_permit(v1::AppendAnswer {
+            outcome: v1::AppendOutcome::Duplicate.into(),
+            original: proto::ulid_bytes(original),
+            ..Default::default()
+        });
+    }
+
+    fn send_and_release_permit(&mut self, answer: v1::AppendAnswer) {
         self.permit = None;
         let _ = self.to.send(v1::AppendAnswer {
             request: self.request,
-            outcome: outcome as i32,
-            leader_address,
-            text,
+            ..answer
         });
     }
 }

@@ -10,8 +10,10 @@ use bytes::{Bytes, BytesMut};
 use leader::BodyExtentLocation;
 use leader::{PendingHeaderRead, ShardRows};
 use proto::v1;
-use queue::view::{self, ItemFilter, ItemStateKind, MessageDetails};
-use queue::{Item, ItemId, ItemState, Message, MessageOutcome, RecipientResult, Timestamp};
+use queue::view::{self, ItemFilter, ItemStateKind, ListedItem, MessageDetails};
+use queue::{
+    Annotations, Item, ItemId, ItemState, Message, MessageOutcome, RecipientResult, Timestamp,
+};
 use replica::collect::{BodyReadError, BodyReader};
 use replica::wire::log::{parse_message_id, to_item_ref};
 
@@ -21,6 +23,9 @@ pub use rate_limited::LeaderView;
 
 /// Default number of items or destinations per response.
 const DEFAULT_PAGE_SIZE: usize = 1_000;
+
+/// Bytes of labels at which a page of a list ends early, so that it fits in one gRPC message.
+const PAGE_LABEL_BYTES_MAX: usize = 512 << 10;
 
 impl ShardRequest {
     /// Returns the ID of the shard that the request queries.
@@ -145,6 +150,7 @@ fn list(
             "Settled" => Some(ItemStateKind::Settled),
             _ => None,
         },
+        send_at_until: wire.skips_scheduled.then_some(live.time),
         arrived_until: time(wire.arrived_until_ms),
         expires_until: time(
             live.leader
@@ -154,15 +160,23 @@ fn list(
         ),
     };
     let after = replica::wire::log::item_id_from_wire(request.after.clone()).ok();
-    let list = view::list_items(rows, &filter, after, page_size(request.limit));
+    let mut list = view::list_items(rows, &filter, after, page_size(request.limit));
     let mut items = Vec::with_capacity(list.items.len());
+    let mut label_bytes = 0;
     for l in &list.items {
+        let labels = listed_labels(l, rows);
+        label_bytes += labels.as_ref().map_or(0, prost::Message::encoded_len);
         let recipients = l.recipients.iter().map(ToString::to_string).collect();
         let last = l.last_deferral.as_ref();
         items.push(v1::ItemSummary {
             recipients,
+            labels,
             ..item_summary(l.id, &l.item, &l.message, l.node.as_deref(), last, live)
         });
+        if label_bytes > PAGE_LABEL_BYTES_MAX {
+            list.next = Some(l.id);
+            break;
+        }
     }
     if matches!(wire.state.as_str(), "Waiting" | "Leased") {
         items.retain(|item| item.state == wire.state);
@@ -173,6 +187,17 @@ fn list(
         more: list.next.is_some(),
         next: list.next.map(to_item_ref),
     }
+}
+
+/// Returns the tags and the subject of a listed item, if its tenant may see them.
+fn listed_labels(listed: &ListedItem, rows: &mut impl ShardRows) -> Option<v1::Labels> {
+    let message = &*listed.message;
+    let annotations = Annotations::load(listed.id.message, message, rows)
+        .filter(|it| it.are_visible_to(listed.item.tenant(message), message))?;
+    Some(v1::Labels {
+        metadata: Vec::new(),
+        ..annotations.labels?.to_wire()
+    })
 }
 
 /// Normalizes user input (U-labels, upper case) to the stored address form. An invalid address
@@ -232,6 +257,9 @@ fn item_summary(
         paused: paused.to_string(),
         paused_until_ms: offset.to_wall_ms(paused_until),
         limit: String::new(),
+        labels: None,
+        send_at_ms: message.send_at_ms(),
+        item_return_path: item.return_path.as_deref().map(str::to_owned),
     };
     live.add_rate_limit_to_summary(id, item, &mut summary);
     summary
@@ -289,15 +317,25 @@ fn show_message(
                 recipient: id.number,
                 address: row.address.to_string(),
                 result: row.result.as_ref().map(replica::wire::log::result_to_wire),
+                original_address: row
+                    .original_address
+                    .as_deref()
+                    .unwrap_or_default()
+                    .to_owned(),
             });
-            v1::ShowResponse {
-                not_leader: None,
+            let mut shown = v1::ShowResponse {
                 found: true,
                 items: items.collect(),
                 origin: Some(replica::wire::log::origin_to_wire(&message.origin)),
                 recipients: recipients.collect(),
-                finished: String::new(),
+                ..Default::default()
+            };
+            if let Some(annotations) = Annotations::load(id, &message, rows) {
+                shown.labels = annotations.labels.as_ref().map(|labels| labels.to_wire());
+                shown.original_sender = annotations.original_sender.to_string();
+                shown.submitter_tenant = annotations.tenant(&message).to_string();
             }
+            shown
         }
     }
 }

@@ -20,13 +20,16 @@ mod tenant_resources;
 
 pub use local::InProcessServices;
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll, ready};
 
 use proto::v1;
+use queue::version::SEND_OPTIONS_VERSION;
 use tokio::sync::{Mutex, Semaphore, mpsc};
+use tonic::Status;
 
 use crate::cluster_view::ClusterView;
 use crate::config_broadcaster::ConfigBroadcaster;
@@ -67,6 +70,34 @@ pub struct GrpcServices {
     /// and storing a delivery pause.
     pub(crate) config_write_lock: Arc<Mutex<()>>,
     pub(crate) next_stream: Arc<AtomicU64>,
+}
+
+impl GrpcServices {
+    /// Checks the source address of a pause or a reservation. Empty means none.
+    fn check_source_address(&self, address: &str) -> Result<(), Status> {
+        if address.is_empty() {
+            return Ok(());
+        }
+        // Addresses are compared as text, so each must have one spelling.
+        if !address
+            .parse::<IpAddr>()
+            .is_ok_and(|ip| ip.to_string() == address)
+        {
+            return Err(Status::invalid_argument(
+                "invalid source address: expected an IP address in its shortest form, such as \
+                 192.0.2.1 or 2001:db8::1",
+            ));
+        }
+        // Older nodes would apply the request to all addresses.
+        if self.directory.allowed_state_machine_version() < SEND_OPTIONS_VERSION {
+            return Err(Status::failed_precondition(format!(
+                "limits for one source address require storage format version \
+                 {SEND_OPTIONS_VERSION}; run `postroad upgrade` to see what the format upgrade is \
+                 waiting for"
+            )));
+        }
+        Ok(())
+    }
 }
 
 impl GrpcServices {

@@ -124,6 +124,9 @@ impl GrpcServices {
         &self,
         request: &v1::PauseRequest,
     ) -> Result<v1::PauseResponse, Status> {
+        if let Some(pause) = &request.pause {
+            self.check_source_address(&pause.source_address)?;
+        }
         let mut response = v1::PauseResponse::default();
         // Serialize config writes, because each write must name the previous revision.
         let _turn = self.config_write_lock.lock().await;

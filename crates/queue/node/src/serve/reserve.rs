@@ -1,5 +1,6 @@
 //! Reserves recipients against a smart host's daily quota. The control group stores one counter
 //! document per account, so the count is shared by all delivery nodes and survives restarts.
+//! For warm-up it counts in the same way what each source address sends to each provider.
 
 use std::ops::Bound;
 
@@ -33,6 +34,7 @@ impl GrpcServices {
         &self,
         request: v1::ReserveRecipientsRequest,
     ) -> Result<v1::ReserveRecipientsResponse, Status> {
+        self.check_source_address(&request.source_address)?;
         let good = |account: &str| account.bytes().all(|b| b.is_ascii_alphanumeric());
         if !(1..=ACCOUNT_BYTES_MAX).contains(&request.account.len()) || !good(&request.account) {
             let text = "invalid smart host account name: expected 1 to 64 letters and digits";
@@ -100,7 +102,11 @@ fn plan_recipient_reservation(
     now_ms: u64,
 ) -> Result<(u32, v1::PutConfigCommand), u64> {
     let kept = |body: &Bytes| v1::ReservedRecipients::decode(&**body).unwrap_or_default();
-    let key = format!("{RESERVED_RECIPIENTS_PREFIX}smart-host/{}", request.account);
+    let account = &request.account;
+    let key = match request.source_address.replace(':', "-").as_str() {
+        "" => format!("{RESERVED_RECIPIENTS_PREFIX}smart-host/{account}"),
+        address => format!("{RESERVED_RECIPIENTS_PREFIX}warm-up/{account}.{address}"),
+    };
     let held = all.documents().get(key.as_str());
     let before = held.map_or_else(Default::default, |held| kept(&held.document.body));
     let (granted, after) =
@@ -149,14 +155,16 @@ mod tests {
     const HOUR_MS: u64 = 60 * 60 * 1000;
 
     #[test]
-    fn quotas_are_per_account_and_expire_after_a_day() {
+    fn quotas_are_per_account_and_source_address_and_expire_after_a_day() {
         let mut all = Configuration::default();
         let mut revision = 0;
-        let mut ask = |account: &str, wanted, hour: u64| {
+        let mut ask = |name: &str, wanted, hour: u64| {
+            let (account, source_address) = name.split_once(" from ").unwrap_or((name, ""));
             let request = v1::ReserveRecipientsRequest {
                 account: account.into(),
                 limit: 100,
                 wanted,
+                source_address: source_address.into(),
             };
             let (granted, put) = plan_recipient_reservation(&all, &request, hour * HOUR_MS).ok()?;
             revision += 1;
@@ -169,5 +177,8 @@ mod tests {
         assert_eq!(ask("a", 90, 1_002), Some((10, 2)));
         assert_eq!(ask("a", 1, 1_003), None);
         assert_eq!(ask("b", 90, 1_100), Some((90, 1)));
+        assert_eq!(ask("b from 192.0.2.1", 100, 1_101), Some((100, 2)));
+        assert_eq!(ask("b from 2001:db8::1", 100, 1_101), Some((100, 3)));
+        assert_eq!(ask("b from 192.0.2.1", 1, 1_102), None);
     }
 }

@@ -54,7 +54,10 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RowRangeDigest {
         && walk.hash_table(rows.sessions())
         && walk.hash_table(rows.timers())
         && walk.hash_table(rows.records())
-        && walk.hash_table(rows.record_expiries());
+        && walk.hash_table(rows.record_expiries())
+        && walk.hash_table(rows.annotations())
+        && walk.hash_table(rows.idempotency_keys())
+        && walk.hash_table(rows.idempotency_expiries());
     RowRangeDigest {
         digest: walk.digester.finish(),
         next: if over {

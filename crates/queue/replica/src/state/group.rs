@@ -6,9 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use message::{Destination, Ulid};
 use queue::{
-    BodyExtent, ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts, DueIndexKey,
-    Item, ItemId, LeaseSession, LeaseSessionId, LeasedItemRow, Message, Recipient, RecipientId,
-    Record, RecordExpiry, Rows, ShardState, Table, TimerKey,
+    AnnotationPart, BodyExtent, ChunkedUpload, DedupeExpiryKey, DedupeRecord,
+    DestinationItemCounts, DueIndexKey, IdempotencyKey, IdempotencyRecord, Item, ItemId,
+    LeaseSession, LeaseSessionId, LeasedItemRow, Message, Recipient, RecipientId, Record,
+    RecordExpiry, Rows, ShardState, Table, TimerKey, Timestamp,
 };
 use wal::RecordLocation;
 
@@ -59,6 +60,9 @@ pub struct GroupState {
     timers: OverlayTable<TimerKey, ()>,
     pub(super) records: OverlayTable<Bytes, Record>,
     record_expiries: OverlayTable<(RecordExpiry, Bytes), ()>,
+    annotations: OverlayTable<(Ulid, u32), AnnotationPart>,
+    idempotency_keys: OverlayTable<IdempotencyKey, IdempotencyRecord>,
+    idempotency_expiries: OverlayTable<(Timestamp, IdempotencyKey), ()>,
     /// Config documents and their writers. Used only by the control group.
     pub(super) config: OverlayTable<ConfigKey, ConfigRowPart>,
     bodies: BodyLocationTracker,
@@ -99,6 +103,9 @@ impl GroupState {
             timers: table!(timers, OwnedByMessage),
             records: table!(records, None),
             record_expiries: table!(record_expiries, None),
+            annotations: table!(annotations, OwnedByMessage),
+            idempotency_keys: table!(idempotency_keys, None),
+            idempotency_expiries: table!(idempotency_expiries, None),
             config: table!(config, None),
             bodies: BodyLocationTracker::new(table!(body_locations, Indexed), segments),
             group_id: group,
@@ -221,6 +228,9 @@ impl GroupState {
             + self.timers.memory_bytes()
             + self.records.memory_bytes()
             + self.record_expiries.memory_bytes()
+            + self.annotations.memory_bytes()
+            + self.idempotency_keys.memory_bytes()
+            + self.idempotency_expiries.memory_bytes()
             + self.config.memory_bytes()
             + self.bodies.live_bodies.memory_bytes()
     }
@@ -256,6 +266,9 @@ impl GroupState {
             self.timers.freeze_for_flush(applied),
             self.records.freeze_for_flush(applied),
             self.record_expiries.freeze_for_flush(applied),
+            self.annotations.freeze_for_flush(applied),
+            self.idempotency_keys.freeze_for_flush(applied),
+            self.idempotency_expiries.freeze_for_flush(applied),
             self.config.freeze_for_flush(applied),
             self.bodies.live_bodies.freeze_for_flush(applied),
         ];
@@ -289,6 +302,9 @@ impl GroupState {
         self.timers.drop_read_cache();
         self.records.drop_read_cache();
         self.record_expiries.drop_read_cache();
+        self.annotations.drop_read_cache();
+        self.idempotency_keys.drop_read_cache();
+        self.idempotency_expiries.drop_read_cache();
         self.config.drop_read_cache();
         self.bodies.live_bodies.drop_read_cache();
     }
@@ -310,6 +326,9 @@ impl GroupState {
         self.timers.drop_flushed_changes();
         self.records.drop_flushed_changes();
         self.record_expiries.drop_flushed_changes();
+        self.annotations.drop_flushed_changes();
+        self.idempotency_keys.drop_flushed_changes();
+        self.idempotency_expiries.drop_flushed_changes();
         self.config.drop_flushed_changes();
         self.bodies.live_bodies.drop_flushed_changes();
     }
@@ -364,5 +383,14 @@ impl Rows for GroupState {
     }
     fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()> {
         &mut self.record_expiries
+    }
+    fn annotations(&mut self) -> &mut dyn Table<(Ulid, u32), AnnotationPart> {
+        &mut self.annotations
+    }
+    fn idempotency_keys(&mut self) -> &mut dyn Table<IdempotencyKey, IdempotencyRecord> {
+        &mut self.idempotency_keys
+    }
+    fn idempotency_expiries(&mut self) -> &mut dyn Table<(Timestamp, IdempotencyKey), ()> {
+        &mut self.idempotency_expiries
     }
 }

@@ -2,7 +2,8 @@
 
 use message::{Destination, Ulid};
 use queue::{
-    DedupeExpiryKey, DueIndexKey, ItemId, LeaseSessionId, RecipientId, TimerKey, Timestamp,
+    DedupeExpiryKey, DueIndexKey, IdempotencyKey, ItemId, LeaseSessionId, RecipientId, TimerKey,
+    Timestamp,
 };
 
 use super::codec::ByteReader;
@@ -193,6 +194,42 @@ impl Key for DedupeExpiryKey {
             at: Timestamp(read_be_u64(from)?),
             message: Ulid::read(from)?,
         })
+    }
+}
+
+/// A message and the number of one part of its annotations.
+impl Key for (Ulid, u32) {
+    fn write(&self, out: &mut Vec<u8>) {
+        self.0.write(out);
+        out.extend_from_slice(&self.1.to_be_bytes());
+    }
+    fn read(from: &mut ByteReader<'_>) -> Option<Self> {
+        Some((
+            Ulid::read(from)?,
+            from.read_array().map(u32::from_be_bytes)?,
+        ))
+    }
+    fn owning_message(&self) -> Option<Ulid> {
+        Some(self.0)
+    }
+}
+
+impl Key for IdempotencyKey {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+    fn read(from: &mut ByteReader<'_>) -> Option<IdempotencyKey> {
+        from.read_array().map(IdempotencyKey)
+    }
+}
+
+impl Key for (Timestamp, IdempotencyKey) {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0.0.to_be_bytes());
+        self.1.write(out);
+    }
+    fn read(from: &mut ByteReader<'_>) -> Option<Self> {
+        Some((Timestamp(read_be_u64(from)?), IdempotencyKey::read(from)?))
     }
 }
 

@@ -21,6 +21,10 @@ pub(super) struct Keyspaces {
     /// ignore them.
     pub(super) records: Keyspace,
     pub(super) record_expiries: Keyspace,
+    /// This table and the next two are empty before state machine version 6.
+    pub(super) annotations: Keyspace,
+    pub(super) idempotency_keys: Keyspace,
+    pub(super) idempotency_expiries: Keyspace,
     /// Config documents and their writers. Used only by the control group.
     pub(super) config: Keyspace,
     /// Location of each live body in the local log. Not replicated.
@@ -36,7 +40,7 @@ impl Keyspaces {
     /// Returns the tables that are identical on all replicas, each with the number that identifies
     /// it in snapshots. Numbers never change, and a new table gets a new number. The per-group
     /// single values (`fixed`) are table 0.
-    pub(super) fn replicated_tables(&self) -> [(u8, &Keyspace); 15] {
+    pub(super) fn replicated_tables(&self) -> [(u8, &Keyspace); 18] {
         [
             (MESSAGES_TABLE_ID, &self.messages),
             (2, &self.items),
@@ -53,6 +57,9 @@ impl Keyspaces {
             (13, &self.config),
             (14, &self.records),
             (15, &self.record_expiries),
+            (16, &self.annotations),
+            (17, &self.idempotency_keys),
+            (18, &self.idempotency_expiries),
         ]
     }
 
@@ -84,6 +91,9 @@ impl Keyspaces {
             fixed: open("fixed")?,
             records: open("records")?,
             record_expiries: open("record_expiries")?,
+            annotations: open("annotations")?,
+            idempotency_keys: open("idempotency_keys")?,
+            idempotency_expiries: open("idempotency_expiries")?,
         })
     }
 }

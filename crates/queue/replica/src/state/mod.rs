@@ -93,7 +93,7 @@ pub const FLUSH_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
 /// Size of fjall's block cache in bytes.
 pub const BLOCK_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Size of each table's memtable in bytes. The 18 tables together use about 72 MiB.
+/// Size of each table's memtable in bytes. The 21 tables together use about 84 MiB.
 pub const MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Journal size in bytes at which fjall flushes its memtables. Bounds the data read at startup.

@@ -9,8 +9,9 @@ mod record;
 
 use ::message::{Digest, Ulid};
 use queue::{
-    BodyExtent, ChunkedUpload, DedupeRecord, DestinationItemCounts, LeaseSession, LeaseToken,
-    LeasedItemRow, MessageOutcome, ShardState, Timestamp,
+    AnnotationPart, BodyExtent, ChunkedUpload, DedupeRecord, DestinationItemCounts,
+    IdempotencyRecord, LeaseSession, LeaseToken, LeasedItemRow, MessageOutcome, ShardState,
+    Timestamp,
 };
 
 use super::codec::{ByteReader, Row, put_text, put_varint};
@@ -128,6 +129,36 @@ impl Row for DedupeRecord {
     }
 }
 
+impl Row for IdempotencyRecord {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.message.to_bytes());
+        out.extend_from_slice(&self.request_digest);
+        put_time(out, self.expires);
+    }
+
+    fn read(from: &mut ByteReader<'_>) -> Option<IdempotencyRecord> {
+        Some(IdempotencyRecord {
+            message: Ulid::from_bytes(from.read_array()?),
+            request_digest: from.read_array()?,
+            expires: read_time(from)?,
+        })
+    }
+}
+
+impl Row for AnnotationPart {
+    fn write(&self, out: &mut Vec<u8>) {
+        put_text(out, &self.0);
+    }
+
+    fn read(from: &mut ByteReader<'_>) -> Option<AnnotationPart> {
+        from.str().map(|text| AnnotationPart(text.into()))
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.0.len()
+    }
+}
+
 impl Row for ChunkedUpload {
     fn write(&self, out: &mut Vec<u8>) {
         put_extents(out, &self.chunks);
@@ -191,9 +222,14 @@ impl Row for ShardState {
         put_time(out, self.dedupe_cleanup_at);
         put_time(out, self.dedupe_expiry_from);
         put_varint(out, u64::from(self.version));
-        if self.records > 0 || self.next_record_expiry.is_some() {
+        if self.records > 0 || self.next_record_expiry.is_some() || self.next_key_expiry.is_some() {
             put_varint(out, self.records);
             put_option(out, self.next_record_expiry.as_ref(), record::put_expiry);
+        }
+        if self.next_key_expiry.is_some() {
+            put_option(out, self.next_key_expiry.as_ref(), |out, at| {
+                put_time(out, *at)
+            });
         }
     }
 
@@ -212,10 +248,14 @@ impl Row for ShardState {
             version: from.read_varint_u32()?,
             records: 0,
             next_record_expiry: None,
+            next_key_expiry: None,
         };
         if !from.is_at_end() {
             state.records = from.read_varint()?;
             state.next_record_expiry = read_option(from, record::read_expiry)?;
+        }
+        if !from.is_at_end() {
+            state.next_key_expiry = read_option(from, read_time)?;
         }
         Some(state)
     }

@@ -111,6 +111,9 @@ pub(super) fn dump_rows(rows: &mut impl Rows) -> Vec<String> {
     table!(out, timers);
     table!(out, records);
     table!(out, record_expiries);
+    table!(out, annotations);
+    table!(out, idempotency_keys);
+    table!(out, idempotency_expiries);
     out
 }
 
@@ -143,5 +146,7 @@ pub(super) fn sample_message(
         head: None,
         dsn: None,
         pending_dsn: None,
+        schedule: None,
+        annotation_parts: 0,
     }
 }

@@ -30,6 +30,9 @@ pub use validate::*;
 pub const STATE_MACHINE_VERSION: u32 = queue::version::NEWEST;
 
 const _: () = assert!(STATE_MACHINE_VERSION == proto::version::STATE_MACHINE);
+const _: () = assert!(queue::version::SEND_OPTIONS_VERSION == proto::version::SEND_OPTIONS);
+const _: () =
+    assert!(queue::IDEMPOTENCY_WINDOW_MS as u128 == proto::limits::IDEMPOTENCY_WINDOW.as_millis());
 
 /// Maximum size in bytes of a log entry's context (its encoded command). The edge replies 452 4.5.3
 /// to a RCPT that would exceed 240 KiB, leaving room for the leader's additions.

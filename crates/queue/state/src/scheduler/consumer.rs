@@ -1,14 +1,15 @@
 //! The scheduler's state for one consumer (a delivery node's lease session): its ring of lanes,
 //! windows, busy destinations and parked lanes.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use message::Destination;
 
 use super::lane::{Lane, LaneId, first_lane_key};
 use super::ring::LaneRoundRobin;
+use crate::planted::{PlantedBug, planted};
 use crate::{ItemId, LaneKey, Timestamp};
 
 /// Default maximum number of unsettled items that a delivery node holds per lane (tenant, class and
@@ -25,6 +26,23 @@ pub const FLOW_CONTROLLED_DESTINATIONS_MAX: usize = 100_000;
 /// thresholds for shared-memory packet switches", 1998). A lane's first item is sent whatever its
 /// size, unless its destination's lanes together hold more than the remainder.
 pub const BYTE_SHARE_DIVISOR: u64 = 4;
+
+/// The mail that a delivery node accepts. The default is all mail.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MailSelection {
+    /// The accepted classes. Empty means all.
+    pub classes: BTreeSet<Arc<str>>,
+    /// The accepted tenants. Empty means all.
+    pub tenants: BTreeSet<Arc<str>>,
+}
+
+impl MailSelection {
+    fn contains(&self, lane: &LaneKey) -> bool {
+        let has = |names: &BTreeSet<Arc<str>>, name: &str| names.is_empty() || names.contains(name);
+        has(&self.classes, &lane.class)
+            && (has(&self.tenants, &lane.tenant) || planted(PlantedBug::TenantsIgnored))
+    }
+}
 
 /// A delivery node's flow control settings for one destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -62,7 +80,7 @@ pub(super) struct LanePause {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LaneCapacity {
     Open,
-    /// The delivery node is disconnected, does not take this class, has paused the lane or its
+    /// The delivery node is disconnected, does not take this mail, has paused the lane or its
     /// destination, or holds the lane's maximum of unsettled items.
     Closed,
     /// The lane or its destination already holds too much of the delivery node's byte capacity.
@@ -73,8 +91,7 @@ pub(super) enum LaneCapacity {
 #[derive(Debug, Default)]
 pub(super) struct DeliverySessionState {
     connected: bool,
-    /// Accepted mail classes. Empty means all.
-    classes: Vec<Arc<str>>,
+    selection: MailSelection,
     pub(super) ring: LaneRoundRobin,
     flows: BTreeMap<Destination, DestinationFlowControl>,
     /// The lanes that this session has paused. Each is also in the scheduler's time-ordered
@@ -94,13 +111,13 @@ pub(super) struct DeliverySessionState {
 }
 
 impl DeliverySessionState {
-    /// Marks the delivery node's session as connected, with the mail classes it accepts. Returns
+    /// Marks the delivery node's session as connected, with the mail that it accepts. Returns
     /// whether anything changed, in which case the caller must offer it all lanes with due items.
-    pub(super) fn connect(&mut self, classes: Vec<Arc<str>>) -> bool {
-        if self.connected && self.classes == classes {
+    pub(super) fn connect(&mut self, selection: MailSelection) -> bool {
+        if self.connected && self.selection == selection {
             return false;
         }
-        (self.connected, self.classes) = (true, classes);
+        (self.connected, self.selection) = (true, selection);
         true
     }
 
@@ -114,15 +131,14 @@ impl DeliverySessionState {
         self.connected
     }
 
-    fn accepts_class(&self, class: &str) -> bool {
-        let mut classes = self.classes.iter();
-        self.connected && (self.classes.is_empty() || classes.any(|taken| **taken == *class))
+    fn accepts(&self, lane: &LaneKey) -> bool {
+        self.connected && self.selection.contains(lane)
     }
 
     /// Adds a lane to this session's round-robin ring, if it has a due item and is not already
     /// there.
     pub(super) fn add_lane_if_ready(&mut self, id: LaneId, lane: &Lane) {
-        if lane.has_due_item() && self.accepts_class(&lane.key.class) {
+        if lane.has_due_item() && self.accepts(&lane.key) {
             self.ring.push(lane.tenant, id);
         }
     }
@@ -163,8 +179,7 @@ impl DeliverySessionState {
                 .unwrap_or(DEFAULT_UNSETTLED_ITEMS_PER_LANE),
         };
         let load = self.loads.get(lane).copied().unwrap_or_default();
-        if load.items >= window || !self.accepts_class(&lane.class) || self.parks.contains_key(lane)
-        {
+        if load.items >= window || !self.accepts(lane) || self.parks.contains_key(lane) {
             LaneCapacity::Closed
         } else if load.size_bytes > left / BYTE_SHARE_DIVISOR {
             LaneCapacity::NoByteCredit

@@ -85,6 +85,7 @@ fn admin_command(action: AdminAction) -> Command {
         items: vec![item()],
         actor: "ann".into(),
         reason: "a test".into(),
+        wall_time: None,
     })
 }
 

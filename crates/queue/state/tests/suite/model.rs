@@ -316,6 +316,7 @@ impl ModelRun {
                     items,
                     actor: "eve".into(),
                     reason: "why".into(),
+                    wall_time: None,
                 })
             }
             Op::Replay { back } => {
@@ -493,6 +494,7 @@ fn many_retries_of_one_id_make_one_message() {
                 items: vec![item],
                 actor: "".into(),
                 reason: "".into(),
+                wall_time: None,
             };
             shard.apply(Command::Admin(admin));
         }

@@ -215,6 +215,7 @@ fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
                 items,
                 actor: "eve".into(),
                 reason: "".into(),
+                wall_time: None,
             })
         }
     }
@@ -312,6 +313,9 @@ fn describe_effect(effect: &Effect) -> Option<String> {
         }
         Effect::Conflict { message } => {
             format!("{} is another body: conflict", format_message_id(*message))
+        }
+        Effect::KeyReused { message, reuse } => {
+            format!("{} has a used key: {reuse:?}", format_message_id(*message))
         }
         Effect::UploadGone { message } => {
             format!(

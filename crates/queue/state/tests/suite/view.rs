@@ -93,6 +93,7 @@ fn filters_select_matching_items() {
         items: items.clone(),
         actor: "eve".into(),
         reason: "".into(),
+        wall_time: None,
     };
     world.apply(Command::Admin(hold));
     let held = ItemFilter {
@@ -272,6 +273,7 @@ fn show_finds_queued_and_recently_finished_messages() {
         items,
         actor: "eve".into(),
         reason: "".into(),
+        wall_time: None,
     };
     world.apply(Command::Admin(drop));
     match message_details(&mut world.rows, id) {

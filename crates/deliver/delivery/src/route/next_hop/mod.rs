@@ -478,7 +478,7 @@ fn scheduling_rank(work: &DeliveryItem) -> PriorityAndArrival {
     let message = work.handout.message.as_ref();
     PriorityAndArrival {
         priority: message.map_or(0, |message| message.priority),
-        arrived_ms: work.arrived_ms(),
+        arrived_ms: message.map_or(0, |message| message.waiting_since_ms()),
     }
 }
 

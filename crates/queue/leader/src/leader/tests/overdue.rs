@@ -106,6 +106,7 @@ impl LeaderHarness {
             smart_host: false,
             reason: None,
             suppressed: false,
+            source_address: "".into(),
         };
         let settle = ItemDeliveryReport {
             item,
@@ -195,6 +196,7 @@ fn clock_jump_bounces_nothing_without_an_attempt() {
         items: 100,
         bytes: 1 << 20,
         classes: Vec::new(),
+        tenants: Vec::new(),
     };
     harness.streams.add_credit(1, &credit);
     let commands = harness.advance_with_keepalives(session, Duration::from_secs(5));

@@ -34,6 +34,7 @@ fn leader_with_result(verdict: DeliveryVerdict, with_credit: bool) -> LeaderHarn
         smart_host: false,
         reason: None,
         suppressed: false,
+        source_address: "".into(),
     };
     let settle = ItemDeliveryReport {
         item,

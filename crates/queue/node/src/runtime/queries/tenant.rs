@@ -152,6 +152,11 @@ fn show(
         origin.tag.clear();
         origin.meta.clear();
     }
+    if found.submitter_tenant != tenant {
+        found.labels = None;
+        found.original_sender.clear();
+        found.submitter_tenant.clear();
+    }
     found
 }
 

@@ -84,6 +84,8 @@ fn sample_append_entry(index: u64) -> LogEntry {
         owner: None,
         hold: None,
         dsn: Vec::new(),
+        return_path: None,
+        original_recipients: Vec::new(),
     }];
     let facts = MessageEnvelope {
         message: Ulid::from_bytes(u128::from(index).to_be_bytes()),
@@ -103,6 +105,7 @@ fn sample_append_entry(index: u64) -> LogEntry {
         arrived: Timestamp(0),
         head: None,
         dsn: None,
+        options: Default::default(),
     };
     LogEntry {
         time: Timestamp(1),
@@ -111,6 +114,7 @@ fn sample_append_entry(index: u64) -> LogEntry {
             expires: Timestamp(1_000_000),
             delay_notice_at: None,
             express_grants: vec![],
+            due: None,
         })),
     }
 }

@@ -64,6 +64,9 @@ impl PendingReplies {
                 ) => {
                     reply.send_with_details(outcome, leader_address, String::new());
                 }
+                (Some(ReplySender::Append(reply)), LeaderResponse::Duplicate(original)) => {
+                    reply.send_duplicate(original);
+                }
                 (
                     Some(ReplySender::Settle(reply)),
                     LeaderResponse::Settle(outcome, leader_address),

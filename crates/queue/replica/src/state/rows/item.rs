@@ -56,7 +56,7 @@ impl Row for Item {
         out.push(u8::from(self.notice_sent));
         put_time(out, self.timer);
         put_text(out, &self.reason);
-        if self.owner.is_none() && self.unreported == 0 {
+        if self.owner.is_none() && self.unreported == 0 && self.return_path.is_none() {
             return;
         }
         put_option(out, self.owner.as_deref(), |out, owner| {
@@ -65,6 +65,9 @@ impl Row for Item {
             }
         });
         put_varint(out, u64::from(self.unreported));
+        if self.return_path.is_some() {
+            put_option(out, self.return_path.as_ref(), |out, it| put_text(out, it));
+        }
     }
 
     fn read(from: &mut ByteReader<'_>) -> Option<Item> {
@@ -103,6 +106,7 @@ impl Row for Item {
             reason: from.read_arc_str()?,
             owner: None,
             unreported: 0,
+            return_path: None,
         };
         if !from.is_at_end() {
             let next = |from: &mut ByteReader<'_>| from.str().map(intern::text);
@@ -115,6 +119,9 @@ impl Row for Item {
             })?
             .map(Arc::new);
             item.unreported = from.read_varint_u32()?;
+        }
+        if !from.is_at_end() {
+            item.return_path = read_option(from, |from| from.read_arc_str())?;
         }
         Some(item)
     }
@@ -131,7 +138,8 @@ impl Row for Recipient {
         if let Some(result) = &self.result {
             result.write(out);
         }
-        if self.dsn.is_none() && self.unreported_since.is_none() {
+        if self.dsn.is_none() && self.unreported_since.is_none() && self.original_address.is_none()
+        {
             return;
         }
         put_option(out, self.dsn.as_deref(), |out, dsn| {
@@ -143,6 +151,11 @@ impl Row for Recipient {
         put_option(out, self.unreported_since.as_ref(), |out, at| {
             put_time(out, *at)
         });
+        if self.original_address.is_some() {
+            put_option(out, self.original_address.as_ref(), |out, it| {
+                put_text(out, it)
+            });
+        }
     }
 
     fn read(from: &mut ByteReader<'_>) -> Option<Recipient> {
@@ -157,11 +170,16 @@ impl Row for Recipient {
             dsn = read_option(from, read_recipient_dsn)?.map(Arc::new);
             unreported_since = read_option(from, read_time)?;
         }
+        let mut original_address = None;
+        if !from.is_at_end() {
+            original_address = read_option(from, |from| from.read_arc_str())?;
+        }
         Some(Recipient {
             address,
             result,
             dsn,
             unreported_since,
+            original_address,
         })
     }
 
@@ -198,8 +216,14 @@ impl Row for RecipientResult {
         self.dkim_selectors
             .iter()
             .for_each(|name| put_text(out, name));
-        let ends = u8::from(self.ambiguous) | u8::from(self.dsn_passed) << 1;
+        // More of the recipient's row follows, so a flag tells whether there is a source address.
+        let has_source = !self.source_address.is_empty();
+        let ends =
+            u8::from(self.ambiguous) | u8::from(self.dsn_passed) << 1 | u8::from(has_source) << 2;
         out.extend([u8::from(self.never_reached), ends]);
+        if has_source {
+            put_text(out, &self.source_address);
+        }
     }
 
     fn read(from: &mut ByteReader<'_>) -> Option<RecipientResult> {
@@ -231,9 +255,13 @@ impl Row for RecipientResult {
             smart_host: false,
             reason: None,
             suppressed: false,
+            source_address: Arc::default(),
         };
-        let ends = from.read_byte().filter(|ends| *ends < 4)?;
+        let ends = from.read_byte().filter(|ends| *ends < 8)?;
         (result.ambiguous, result.dsn_passed) = (ends & 1 == 1, ends & 2 == 2);
+        if ends & 4 == 4 {
+            result.source_address = intern::text(from.str()?);
+        }
         Some(result)
     }
 }

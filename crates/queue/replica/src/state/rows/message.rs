@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ::message::{Digest, MessageDsnParams, PrependedHeaderDigest, ReturnContent};
-use queue::{Message, MessageOrigin, PendingDsn};
+use queue::{Message, MessageOrigin, PendingDsn, Schedule};
 
 use super::*;
 
@@ -38,7 +38,8 @@ impl Row for Message {
         put_outcome(out, self.outcome);
         put_origin(out, &self.origin);
         put_text(out, &self.trace_context);
-        if self.head.is_none() && self.dsn.is_none() && self.pending_dsn.is_none() {
+        let has_options = self.schedule.is_some() || self.annotation_parts > 0;
+        if self.head.is_none() && self.dsn.is_none() && self.pending_dsn.is_none() && !has_options {
             return;
         }
         put_option(out, self.head.as_ref(), |out, head| {
@@ -58,6 +59,14 @@ impl Row for Message {
             put_varint(out, u64::from(pending_dsn.items));
             put_time(out, pending_dsn.due);
         });
+        if !has_options {
+            return;
+        }
+        put_option(out, self.schedule.as_ref(), |out, schedule| {
+            put_time(out, schedule.send_at);
+            put_time(out, schedule.due);
+        });
+        put_varint(out, u64::from(self.annotation_parts));
     }
 
     fn read(from: &mut ByteReader<'_>) -> Option<Message> {
@@ -95,6 +104,8 @@ impl Row for Message {
             head: None,
             dsn: None,
             pending_dsn: None,
+            schedule: None,
+            annotation_parts: 0,
         };
         if !from.is_at_end() {
             message.head = read_option(from, |from| {
@@ -109,6 +120,15 @@ impl Row for Message {
                     due: read_time(from)?,
                 })
             })?;
+        }
+        if !from.is_at_end() {
+            message.schedule = read_option(from, |from| {
+                Some(Schedule {
+                    send_at: read_time(from)?,
+                    due: read_time(from)?,
+                })
+            })?;
+            message.annotation_parts = from.read_varint_u32()?;
         }
         Some(message)
     }

@@ -67,6 +67,7 @@ fn append_command(n: u64) -> Command {
         expires: Timestamp(u64::MAX),
         delay_notice_at: None,
         express_grants: vec![],
+        due: None,
     }))
 }
 
@@ -100,6 +101,7 @@ fn settle_command(n: u64, token: u64) -> Command {
         smart_host: false,
         reason: None,
         suppressed: false,
+        source_address: "".into(),
     };
     Command::Settle(vec![ItemDeliveryReport {
         item: item(n),

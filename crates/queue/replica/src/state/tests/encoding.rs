@@ -92,6 +92,7 @@ fn result() -> impl Strategy<Value = RecipientResult> {
             smart_host: false,
             reason: None,
             suppressed: false,
+            source_address: if n.5 { t[3].clone() } else { "".into() },
         })
 }
 
@@ -145,6 +146,7 @@ fn arb_item_row() -> impl Strategy<Value = Item> {
                     })
                 }),
                 unreported,
+                return_path: notice_sent.then(|| to.clone()),
             },
         )
 }
@@ -224,6 +226,11 @@ fn message() -> impl Strategy<Value = Message> {
                     items: n.2,
                     due: Timestamp(n.0[0]),
                 }),
+                schedule: n.4[1].then_some(queue::Schedule {
+                    send_at: Timestamp(n.0[1]),
+                    due: Timestamp(n.0[2]),
+                }),
+                annotation_parts: n.1 % 2,
             }
         })
 }
@@ -240,6 +247,9 @@ proptest! {
         check_key_encoding(TimerKey { at: a.due, item: a.item }, TimerKey { at: b.due, item: b.item })?;
         check_key_encoding(DedupeExpiryKey { at: a.due, message: a.item.message }, DedupeExpiryKey { at: b.due, message: b.item.message })?;
         check_key_encoding(RecipientId { item: a.item, number: n[0] }, RecipientId { item: b.item, number: n[1] })?;
+        check_key_encoding((a.item.message, n[0]), (b.item.message, n[1]))?;
+        let keys = n.map(|n| queue::IdempotencyKey([n as u8; 32]));
+        check_key_encoding((a.due, keys[0]), (b.due, keys[1]))?;
         check_key_encoding(a, b)?;
     }
 
@@ -263,13 +273,17 @@ proptest! {
             Arc::new(RecipientDsnParams { notify, original: address.to_string() })
         });
         let unreported = small.0[2].is_multiple_of(2).then_some(at);
-        check_round_trip(Recipient { address, result, dsn, unreported_since: unreported })?;
+        let original_address = small.0[3].is_multiple_of(2).then(|| address.clone());
+        check_round_trip(queue::AnnotationPart((*address).into()))?;
+        check_round_trip(Recipient { address, result, dsn, unreported_since: unreported, original_address })?;
         check_round_trip(LeasedItemRow { token: LeaseToken(n[0]), deadline: at })?;
         check_round_trip(DestinationItemCounts { waiting: n[0], leased: n[1], held: n[2] })?;
         check_round_trip(DedupeRecord { digest: Digest(small.0), expires_at: at, outcome: ending })?;
         check_round_trip(ChunkedUpload { chunks, bytes: n[0], last_chunk_at: at })?;
         let (time, sweep_from) = (Timestamp(n[0]), Ulid::from_bytes(small.1.to_be_bytes()));
         check_round_trip(ShardState { time, bytes: n[1], held: n[2], dedupe_cleanup_from: sweep_from, dedupe_cleanup_at: at, ..ShardState::default() })?;
+        check_round_trip(ShardState { next_key_expiry: Some(at), ..ShardState::default() })?;
+        check_round_trip(queue::IdempotencyRecord { message: sweep_from, request_digest: [small.0[4]; 32], expires: at })?;
         check_round_trip(())?;
     }
 

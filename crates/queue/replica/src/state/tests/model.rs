@@ -52,7 +52,7 @@ fn step() -> impl Strategy<Value = StoreTestStep> {
         8 => (m.clone(), i.clone(), verdict).prop_map(|(m, n, v)| StoreTestStep::Settle(m, n, v)),
         1 => i.clone().prop_map(StoreTestStep::ExpireSession),
         3 => (action, m, i).prop_map(|(a, m, n)| StoreTestStep::Admin(a, m, n)),
-        2 => prop_oneof![Just(1000_u32), Just(2_000_000)].prop_map(StoreTestStep::Wait),
+        2 => prop_oneof![Just(1000_u32), Just(2_000_000), Just(50_000_000)].prop_map(StoreTestStep::Wait),
         3 => Just(StoreTestStep::Freeze),
         3 => Just(StoreTestStep::Flush),
         1 => Just(StoreTestStep::Crash),
@@ -79,6 +79,8 @@ pub(super) fn sample_envelope(m: u8, items: u8, chunks: u32) -> MessageEnvelope 
         owner: None,
         hold: None,
         dsn: Vec::new(),
+        return_path: None,
+        original_recipients: Vec::new(),
     };
     MessageEnvelope {
         message: message_id(m),
@@ -98,6 +100,23 @@ pub(super) fn sample_envelope(m: u8, items: u8, chunks: u32) -> MessageEnvelope 
         arrived: Timestamp(0),
         head: None,
         dsn: None,
+        options: Default::default(),
+    }
+}
+
+/// Returns an idempotency key, and labels that take two rows.
+fn sample_options(key: u8, digest: u8) -> SendOptions {
+    let labels = events::EventLabels::new(["tag"], [("key", "v".repeat(3_000).as_str())], "");
+    SendOptions {
+        annotations: Some(Arc::new(Annotations {
+            labels: Some(Arc::new(labels)),
+            ..Annotations::default()
+        })),
+        idempotency: Some(Idempotency {
+            key: IdempotencyKey([key; 32]),
+            request_digest: [digest; 32],
+        }),
+        not_before: None,
     }
 }
 
@@ -140,12 +159,16 @@ impl FakeLeader {
                 } else {
                     1
                 };
-                let facts = sample_envelope(m, n, chunks);
+                let mut facts = sample_envelope(m, n, chunks);
+                if m % 2 == 1 {
+                    facts.options = sample_options(m, n);
+                }
                 Command::Append(Box::new(AppendCommand {
                     facts,
                     expires,
                     delay_notice_at: Some(retry),
                     express_grants: vec![],
+                    due: None,
                 }))
             }
             StoreTestStep::Chunk(m, seq) => Command::BodyChunk {
@@ -199,6 +222,7 @@ impl FakeLeader {
                     smart_host: false,
                     reason: None,
                     suppressed: false,
+                    source_address: "".into(),
                 };
                 let results = (0..=u32::from(n)).map(|recipient| RecipientResult {
                     recipient,
@@ -224,6 +248,7 @@ impl FakeLeader {
                 items: vec![item(m, n)],
                 actor: "eve".into(),
                 reason: "test".into(),
+                wall_time: None,
             }),
             StoreTestStep::Wait(_) => Command::Note {
                 actor: "eve".into(),

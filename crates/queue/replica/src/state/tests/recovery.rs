@@ -18,6 +18,7 @@ pub(super) fn append_entry(m: u8) -> LogEntry {
         expires,
         delay_notice_at: None,
         express_grants: vec![],
+        due: None,
     };
     LogEntry {
         time: Timestamp(1),
@@ -35,6 +36,7 @@ pub(super) fn drop_item_entry(m: u8) -> LogEntry {
         items,
         actor: "eve".into(),
         reason: "test".into(),
+        wall_time: None,
     };
     LogEntry {
         time: Timestamp(2),

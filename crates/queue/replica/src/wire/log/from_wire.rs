@@ -5,10 +5,11 @@ use std::sync::Arc;
 use message::{Digest, PrependedHeaderDigest, Ulid};
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
-    AdminAction, AdminItemsCommand, AppendCommand, AppendTimeLeaseGrant, Command, DeliveryVerdict,
-    DsnItemRecipients, ItemDeliveryReport, ItemEnvelope, ItemId, ItemTimerCommand, LeaseBatch,
-    LeaseGrantBatch, LeaseSessionId, LeaseToken, MailOwner, MessageDsnCommand, MessageEnvelope,
-    MessageOrigin, OpenSession, QueuedDsn, RecipientResult, Timestamp,
+    AdminAction, AdminItemsCommand, Annotations, AppendCommand, AppendTimeLeaseGrant, Command,
+    DeliveryVerdict, DsnItemRecipients, Idempotency, IdempotencyKey, ItemDeliveryReport,
+    ItemEnvelope, ItemId, ItemTimerCommand, LeaseBatch, LeaseGrantBatch, LeaseSessionId,
+    LeaseToken, MailOwner, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession,
+    QueuedDsn, RecipientResult, SendOptions, Timestamp,
 };
 
 use super::{WireError, intern};
@@ -31,14 +32,14 @@ fn try_map_all<A, B>(
     from.into_iter().map(convert).collect()
 }
 
-fn to_array_16(bytes: &[u8], field: &'static str) -> Result<[u8; 16], WireError> {
+fn to_array<const N: usize>(bytes: &[u8], field: &'static str) -> Result<[u8; N], WireError> {
     bytes
         .try_into()
-        .map_err(|_| field_error(field, format!("expected 16 bytes, got {}", bytes.len())))
+        .map_err(|_| field_error(field, format!("expected {N} bytes, got {}", bytes.len())))
 }
 
 pub(super) fn ulid(bytes: &[u8]) -> Result<Ulid, WireError> {
-    to_array_16(bytes, "message").map(Ulid::from_bytes)
+    to_array(bytes, "message").map(Ulid::from_bytes)
 }
 
 pub(super) fn decode_item_id(it: Option<v1::ItemRef>) -> Result<ItemId, WireError> {
@@ -92,6 +93,7 @@ pub(super) fn decode_command(wire: Wire) -> Result<Command, WireError> {
             items: try_map_all(it.items, |id| decode_item_id(Some(id)))?,
             actor: it.actor.into(),
             reason: it.reason.into(),
+            wall_time: optional_timestamp(it.wall_ms),
         }),
         Wire::Records(it) => Command::Records(super::records::from_wire(it)?),
         Wire::SetVersion(it) => Command::SetVersion {
@@ -131,6 +133,7 @@ fn decode_append(it: v1::AppendCommand) -> Result<AppendCommand, WireError> {
         expires: Timestamp(it.expires_ms),
         delay_notice_at: optional_timestamp(it.notice_ms),
         express_grants: it.grant_to.into_iter().map(grant).collect(),
+        due: optional_timestamp(it.due_ms),
     })
 }
 
@@ -138,7 +141,17 @@ fn decode_append(it: v1::AppendCommand) -> Result<AppendCommand, WireError> {
 pub(super) fn decode_envelope(it: v1::MessageFacts) -> Result<MessageEnvelope, WireError> {
     let priority = i8::try_from(it.priority)
         .map_err(|_| field_error("priority", "expected a value from -9 to 9"))?;
-    let digest = Digest(to_array_16(&it.digest, "digest")?);
+    let digest = Digest(to_array(&it.digest, "digest")?);
+    let annotations = Annotations {
+        submitter_tenant: intern::text(&it.submitter_tenant),
+        labels: events::EventLabels::from_wire(it.labels.as_ref()),
+        original_sender: intern::text(&it.original_sender),
+    };
+    let options = SendOptions {
+        annotations: (annotations != Annotations::default()).then(|| Arc::new(annotations)),
+        idempotency: it.idempotency.map(decode_idempotency).transpose()?,
+        not_before: optional_timestamp(it.not_before_ms),
+    };
     Ok(MessageEnvelope {
         message: ulid(&it.message)?,
         tenant: intern::text(&it.tenant),
@@ -157,11 +170,19 @@ pub(super) fn decode_envelope(it: v1::MessageFacts) -> Result<MessageEnvelope, W
         trace_context: it.trace_context.into(),
         arrived: Timestamp(it.arrived_ms),
         dsn: it.dsn.as_ref().map(|dsn| Arc::new(dsn.into())),
+        options,
+    })
+}
+
+fn decode_idempotency(it: v1::Idempotency) -> Result<Idempotency, WireError> {
+    Ok(Idempotency {
+        key: IdempotencyKey(to_array(&it.key, "idempotency.key")?),
+        request_digest: to_array(&it.request_digest, "idempotency.request_digest")?,
     })
 }
 
 fn decode_head_digest(it: v1::HeadDigest) -> Result<PrependedHeaderDigest, WireError> {
-    let digest = Digest(to_array_16(&it.digest, "head.digest")?);
+    let digest = Digest(to_array(&it.digest, "head.digest")?);
     Ok(PrependedHeaderDigest {
         size: it.size,
         digest,
@@ -169,11 +190,14 @@ fn decode_head_digest(it: v1::HeadDigest) -> Result<PrependedHeaderDigest, WireE
 }
 
 fn decode_item_envelope(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
-    let mut dsn = Vec::new();
+    let (mut dsn, mut original_recipients) = (Vec::new(), Vec::new());
     let mut recipients = Vec::with_capacity(it.recipients.len());
     for (number, to) in (0..).zip(it.recipients) {
         recipients.push(to.address.into());
         dsn.extend(to.dsn.map(|dsn| (number, Arc::new((&dsn).into()))));
+        if !to.original_address.is_empty() {
+            original_recipients.push((number, to.original_address.into()));
+        }
     }
     Ok(ItemEnvelope {
         destination: intern::destination(&it.destination),
@@ -183,6 +207,8 @@ fn decode_item_envelope(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
             .filter(|hold| !hold.is_empty())
             .map(Into::into),
         dsn,
+        return_path: it.return_path.map(Into::into),
+        original_recipients,
     })
 }
 
@@ -217,7 +243,7 @@ fn decode_origin(it: v1::Origin) -> MessageOrigin {
 fn decode_open_session(it: v1::OpenSessionCommand) -> Result<OpenSession, WireError> {
     Ok(OpenSession {
         node: it.node.into(),
-        incarnation: to_array_16(&it.incarnation, "incarnation")?,
+        incarnation: to_array(&it.incarnation, "incarnation")?,
         boot_id: it.boot_id.into(),
         final_dot_sent: try_map_all(it.past_dot, |id| decode_item_id(Some(id)))?,
         handed_back: try_map_all(it.handed_back, |id| decode_item_id(Some(id)))?,
@@ -287,6 +313,7 @@ pub(super) fn decode_recipient_result(
         smart_host: it.smart_host,
         reason: events::Reason::from_number(it.reason),
         suppressed: it.suppressed,
+        source_address: intern::text(&it.source_address),
     })
 }
 

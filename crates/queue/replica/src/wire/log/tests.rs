@@ -86,7 +86,26 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
                         .then(|| (1, wishes.clone()))
                         .into_iter()
                         .collect(),
+                    return_path: (recipients.len() == 2).then(|| to.clone()),
+                    original_recipients: (recipients.len() > 2)
+                        .then(|| (2, "alias@example.org".into()))
+                        .into_iter()
+                        .collect(),
                     recipients,
+                };
+                let labels = events::EventLabels::new(["tag"], [("key", "value")], "Subject");
+                let annotations = Arc::new(queue::Annotations {
+                    submitter_tenant: tenant.clone(),
+                    labels: Some(Arc::new(labels)),
+                    original_sender: return_path.clone(),
+                });
+                let options = queue::SendOptions {
+                    annotations: (digest[2] < 64).then_some(annotations),
+                    idempotency: (digest[3] < 64).then_some(queue::Idempotency {
+                        key: queue::IdempotencyKey([digest[4]; 32]),
+                        request_digest: [digest[5]; 32],
+                    }),
+                    not_before: (digest[6] < 64).then_some(Timestamp(7)),
                 };
                 MessageEnvelope {
                     message,
@@ -118,6 +137,7 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
                             envid: "id".into(),
                         })
                     }),
+                    options,
                 }
             },
         )
@@ -133,6 +153,7 @@ fn append() -> impl Strategy<Value = AppendCommand> {
     });
     (message(), time(), option::of(time()), vec(grant, 0..3)).prop_map(
         |(facts, expires, notice, grant_to)| AppendCommand {
+            due: facts.options.not_before.map(|at| at.plus_ms(1)),
             facts,
             expires,
             delay_notice_at: notice,
@@ -179,6 +200,7 @@ fn result() -> impl Strategy<Value = RecipientResult> {
                     smart_host: n.1 > n.2,
                     reason: events::Reason::from_number(n.0 % 10),
                     suppressed: n.0 > n.1,
+                    source_address: if flags[0] { "192.0.2.25" } else { "" }.into(),
                 }
             },
         )
@@ -310,6 +332,7 @@ fn command() -> impl Strategy<Value = Command> {
                 items,
                 actor,
                 reason,
+                wall_time: None,
             })
         }),
         (text(), text()).prop_map(|(actor, text)| Command::Note { actor, text }),
@@ -432,6 +455,71 @@ fn validation_accepts_valid_and_names_invalid_field() {
             .starts_with("message: expected 16 bytes, got 15")
     );
     assert!(validation_error_after(|f| f.chunks = 1).starts_with("body: internal error"));
+}
+
+#[test]
+fn validation_checks_send_options() {
+    let key = |first_byte: u8, length: usize| {
+        Some(v1::Idempotency {
+            key: vec![first_byte; length].into(),
+            request_digest: vec![0; 32].into(),
+        })
+    };
+    let labels = |tags: &[&str], subject: &str| {
+        Some(v1::Labels {
+            tags: tags.iter().map(ToString::to_string).collect(),
+            subject: subject.into(),
+            ..Default::default()
+        })
+    };
+    let days_ahead =
+        |days: u64| message::Ulid::from_bytes([7; 16]).timestamp_ms() + days * 86_400_000;
+    let mut valid = sample_wire_append(b"\r\n");
+    let facts = valid.facts.as_mut().unwrap();
+    (facts.idempotency, facts.labels) = (key(7, 32), labels(&["a", "b"], "Hello"));
+    facts.not_before_ms = days_ahead(30);
+    assert_eq!(envelope_from_append(valid).unwrap().0.min_version(), 6);
+
+    for (error, start) in [
+        (
+            validation_error_after(|f| f.idempotency = key(7, 31)),
+            "idempotency.key: expected 32",
+        ),
+        (
+            validation_error_after(|f| f.idempotency = key(8, 32)),
+            "idempotency.key: the message ID",
+        ),
+        (
+            validation_error_after(|f| f.not_before_ms = days_ahead(32)),
+            "not_before_ms",
+        ),
+        (
+            validation_error_after(|f| f.labels = labels(&[""], "")),
+            "labels: a tag must be",
+        ),
+        (
+            validation_error_after(|f| f.labels = labels(&["a\nb"], "")),
+            "labels: tags and metadata",
+        ),
+        (
+            validation_error_after(|f| f.labels = labels(&["a", "a"], "")),
+            "labels: a tag or",
+        ),
+        (
+            validation_error_after(|f| f.labels = labels(&[], "a\nb")),
+            "labels.subject",
+        ),
+        (
+            validation_error_after(|f| f.original_sender = "a\nb".into()),
+            "original_sender",
+        ),
+        (
+            validation_error_after(|f| f.items[0].return_path = Some("\r".into())),
+            "items.return_path",
+        ),
+    ] {
+        assert!(error.starts_with(start), "{error}");
+    }
 }
 
 #[test]

@@ -90,10 +90,12 @@ fn encode_append(it: &AppendCommand) -> v1::AppendCommand {
         expires_ms: it.expires.0,
         notice_ms: optional_timestamp_ms(it.delay_notice_at),
         grant_to: it.express_grants.iter().map(grant).collect(),
+        due_ms: optional_timestamp_ms(it.due),
     }
 }
 
 pub(super) fn encode_envelope(it: &MessageEnvelope) -> v1::MessageFacts {
+    let annotations = it.options.annotations.as_deref();
     v1::MessageFacts {
         message: ulid(it.message),
         tenant: it.tenant.to_string(),
@@ -112,6 +114,15 @@ pub(super) fn encode_envelope(it: &MessageEnvelope) -> v1::MessageFacts {
         arrived_ms: it.arrived.0,
         head: it.head.as_ref().map(Into::into),
         dsn: it.dsn.as_deref().map(Into::into),
+        labels: annotations.and_then(|it| it.labels.as_ref().map(|labels| labels.to_wire())),
+        idempotency: it.options.idempotency.map(|it| v1::Idempotency {
+            key: Bytes::copy_from_slice(&it.key.0),
+            request_digest: Bytes::copy_from_slice(&it.request_digest),
+        }),
+        not_before_ms: optional_timestamp_ms(it.options.not_before),
+        original_sender: annotations.map_or_else(String::new, |it| it.original_sender.to_string()),
+        submitter_tenant: annotations
+            .map_or_else(String::new, |it| it.submitter_tenant.to_string()),
     }
 }
 
@@ -119,11 +130,17 @@ fn encode_item_envelope(it: &queue::ItemEnvelope) -> v1::ItemFacts {
     let recipients = it.recipients.iter().map(|to| v1::RecipientFacts {
         address: to.to_string(),
         dsn: None,
+        original_address: String::new(),
     });
     let mut recipients: Vec<_> = recipients.collect();
     for (number, dsn) in &it.dsn {
         if let Some(recipient) = recipients.get_mut(*number as usize) {
             recipient.dsn = Some((&**dsn).into());
+        }
+    }
+    for (number, original) in &it.original_recipients {
+        if let Some(recipient) = recipients.get_mut(*number as usize) {
+            recipient.original_address = original.to_string();
         }
     }
     v1::ItemFacts {
@@ -135,6 +152,7 @@ fn encode_item_envelope(it: &queue::ItemEnvelope) -> v1::ItemFacts {
             principal: owner.principal.to_string(),
         }),
         hold: it.hold.as_deref().unwrap_or_default().to_owned(),
+        return_path: it.return_path.as_deref().map(str::to_owned),
     }
 }
 
@@ -232,6 +250,7 @@ pub(super) fn encode_recipient_result(it: &RecipientResult) -> v1::RecipientResu
         smart_host: it.smart_host,
         reason: it.reason.map_or(0, |reason| reason as u32),
         suppressed: it.suppressed,
+        source_address: it.source_address.to_string(),
     }
 }
 
@@ -263,5 +282,6 @@ fn encode_admin_command(it: &AdminItemsCommand) -> v1::AdminCommand {
         items: it.items.iter().map(encode_item_id).collect(),
         actor: it.actor.to_string(),
         reason: it.reason.to_string(),
+        wall_ms: optional_timestamp_ms(it.wall_time),
     }
 }

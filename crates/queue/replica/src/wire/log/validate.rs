@@ -4,9 +4,11 @@
 //! Together, the string limits keep a message's row below `state::ROW_BYTES_MAX`.
 
 use bytes::Bytes;
+use message::labels::Labels;
 use message::notify::{ENVID_BYTES_MAX, ORCPT_BYTES_MAX};
 use message::{MessageDsnParams, RecipientDsnParams};
 use prost::Message as _;
+use proto::limits::{SCHEDULE_AHEAD_MAX, SUBJECT_BYTES_MAX};
 use proto::v1;
 use queue::{MessageEnvelope, RECIPIENTS_PER_ITEM_MAX};
 
@@ -55,6 +57,10 @@ pub const BODY_CHUNKS_MAX: u32 = 256;
 
 /// Maximum absolute value of a priority (RFC 6710).
 pub const PRIORITY_MAX: i32 = 9;
+
+/// Allowance in ms, beyond [`SCHEDULE_AHEAD_MAX`], for the time between the creation of a message's
+/// ID and the edge's check of its send time. A slow upload can take hours.
+const SCHEDULE_SLACK_MS: u64 = 24 * 60 * 60 * 1000;
 
 fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
     WireError::Field {
@@ -113,11 +119,12 @@ pub fn envelope_from_append(
             "facts",
             format!(
                 "message metadata is too large ({length} bytes, maximum {max}): too many \
-                 recipients"
+                 recipients, tags or metadata"
             ),
         ));
     }
     let facts = from_wire::decode_envelope(facts)?;
+    check_send_options(&facts)?;
     check_body(&facts, &append.body)?;
     Ok((facts, append.body))
 }
@@ -190,7 +197,51 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
         let problem = format!("invalid ENVID: expected xtext of at most {ENVID_BYTES_MAX} bytes");
         return Err(field_error("dsn.envid", problem));
     }
+    check_text("original_sender", &facts.original_sender, ADDRESS_BYTES_MAX)?;
+    check_text(
+        "submitter_tenant",
+        &facts.submitter_tenant,
+        TENANT_OR_CLASS_BYTES_MAX,
+    )?;
+    facts.labels.iter().try_for_each(check_labels)?;
     facts.items.iter().try_for_each(check_item)
+}
+
+fn check_labels(labels: &v1::Labels) -> Result<(), WireError> {
+    let invalid = |error| field_error("labels", format!("{error}"));
+    let mut checked = Labels::default();
+    for tag in &labels.tags {
+        checked.add_tag(tag).map_err(invalid)?;
+    }
+    for entry in &labels.metadata {
+        checked
+            .set_metadata(&entry.key, &entry.value)
+            .map_err(invalid)?;
+    }
+    // Repetitions would get around the limits, because `Labels` counts them once.
+    if checked.tags().len() + checked.metadata().len() < labels.tags.len() + labels.metadata.len() {
+        return Err(field_error("labels", "a tag or a metadata key is repeated"));
+    }
+    check_text("labels.subject", &labels.subject, SUBJECT_BYTES_MAX)
+}
+
+fn check_send_options(facts: &MessageEnvelope) -> Result<(), WireError> {
+    if let Some(idempotency) = &facts.options.idempotency
+        && facts.message.to_bytes().last() != idempotency.key.0.first()
+    {
+        return Err(field_error(
+            "idempotency.key",
+            "the message ID is not in the shard that remembers this key",
+        ));
+    }
+    let ahead_ms = SCHEDULE_AHEAD_MAX.as_millis() as u64 + SCHEDULE_SLACK_MS;
+    let latest_ms = facts.message.timestamp_ms() + ahead_ms;
+    if facts.options.not_before.is_some_and(|at| at.0 > latest_ms) {
+        let days = SCHEDULE_AHEAD_MAX.as_secs() / (24 * 60 * 60);
+        let problem = format!("the send time is more than {days} days ahead");
+        return Err(field_error("not_before_ms", problem));
+    }
+    Ok(())
 }
 
 fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
@@ -211,6 +262,8 @@ fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
         )?;
     }
     check_text("hold", &item.hold, HOLD_REASON_BYTES_MAX)?;
+    let return_path = item.return_path.as_deref().unwrap_or_default();
+    check_text("items.return_path", return_path, ADDRESS_BYTES_MAX)?;
     item.recipients.iter().try_for_each(check_recipient)
 }
 
@@ -223,6 +276,7 @@ fn check_recipient(to: &v1::RecipientFacts) -> Result<(), WireError> {
         );
         return Err(field_error("dsn.original", problem));
     }
+    check_text("original_address", &to.original_address, ADDRESS_BYTES_MAX)?;
     check_required_text("address", &to.address, ADDRESS_BYTES_MAX)
 }
 

@@ -27,6 +27,8 @@ pub fn sample_envelope(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
         owner: None,
         hold: None,
         dsn: Vec::new(),
+        return_path: None,
+        original_recipients: Vec::new(),
     };
     MessageEnvelope {
         message: id,
@@ -46,6 +48,7 @@ pub fn sample_envelope(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
         arrived: Timestamp(0),
         head: None,
         dsn: None,
+        options: Default::default(),
     }
 }
 
@@ -55,6 +58,7 @@ pub fn append(facts: MessageEnvelope, expires: Timestamp) -> AppendCommand {
         expires,
         delay_notice_at: None,
         express_grants: Vec::new(),
+        due: None,
     }
 }
 
@@ -82,6 +86,7 @@ pub fn sample_recipient_result(recipient: u32, verdict: DeliveryVerdict) -> Reci
         smart_host: false,
         reason: None,
         suppressed: false,
+        source_address: "".into(),
     }
 }
 

@@ -59,4 +59,13 @@ impl Rows for CountingRows<'_> {
     fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()> {
         self.rows.record_expiries()
     }
+    fn annotations(&mut self) -> &mut dyn Table<(Ulid, u32), AnnotationPart> {
+        self.rows.annotations()
+    }
+    fn idempotency_keys(&mut self) -> &mut dyn Table<IdempotencyKey, IdempotencyRecord> {
+        self.rows.idempotency_keys()
+    }
+    fn idempotency_expiries(&mut self) -> &mut dyn Table<(Timestamp, IdempotencyKey), ()> {
+        self.rows.idempotency_expiries()
+    }
 }

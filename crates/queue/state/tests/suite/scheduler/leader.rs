@@ -126,7 +126,10 @@ impl TestLeader {
         let session = LeaseSessionId(self.shard.index);
         self.scheduler.connect_session(
             session,
-            classes.iter().map(|class| (*class).into()).collect(),
+            queue::scheduler::MailSelection {
+                classes: classes.iter().map(|class| (*class).into()).collect(),
+                ..Default::default()
+            },
         );
         session
     }

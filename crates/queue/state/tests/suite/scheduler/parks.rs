@@ -69,7 +69,9 @@ fn parking_ends_on_unpark_end_busy_or_reconnect() {
         |leader, _, lane| leader.scheduler.resume_destination(&lane.destination),
         |leader, session, _| {
             leader.scheduler.disconnect_session(session);
-            leader.scheduler.connect_session(session, Vec::new());
+            leader
+                .scheduler
+                .connect_session(session, Default::default());
         },
     ];
     for end in ends {

@@ -49,9 +49,13 @@ impl SchedulerModel {
     fn connect_node(&mut self, node: usize) {
         if let Some(session) = self.sessions[node] {
             let classes = classes_of_node(node).iter().map(|class| (*class).into());
-            self.leader
-                .scheduler
-                .connect_session(session, classes.collect());
+            self.leader.scheduler.connect_session(
+                session,
+                queue::scheduler::MailSelection {
+                    classes: classes.collect(),
+                    ..Default::default()
+                },
+            );
         }
     }
 
@@ -164,6 +168,7 @@ impl SchedulerModel {
                     items: Vec::from_iter(all.get(n % all.len().max(1)).copied()),
                     actor: "".into(),
                     reason: "".into(),
+                    wall_time: None,
                 }));
             }
             SchedulerOp::Window(node, LaneKey { destination, .. }, items) => {

@@ -91,7 +91,9 @@ fn new_leader_finds_mail_behind_paused_campaign() {
     // disk scan is needed.
     let items = [1, 2, 3, 4].map(|_| leader.append_to_lane(&lane_key("shop", "free.example")));
     leader.fail_over();
-    leader.scheduler.connect_session(session, Vec::new());
+    leader
+        .scheduler
+        .connect_session(session, Default::default());
     pause_bulk_mail_lanes(&mut leader, session);
     let began = leader.now();
     run_until_delivered(&mut leader, session, items.len());

@@ -33,7 +33,9 @@ fn append_messages(leader: &mut TestLeader, tenant: &str, domain: &str, messages
 
 fn fail_over(leader: &mut TestLeader, session: LeaseSessionId) {
     leader.fail_over();
-    leader.scheduler.connect_session(session, Vec::new());
+    leader
+        .scheduler
+        .connect_session(session, Default::default());
     leader.load_scheduler();
 }
 
