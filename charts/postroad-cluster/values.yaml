@@ -23,6 +23,10 @@ edge:
   spec:
     listeners:
     - {name: smtp, protocol: SMTP, port: 25}
+    # A listener for the HTTP APIs. It serves HTTPS unless tls.mode is Disabled (see docs/guides/api-keys.md):
+    #   - {name: https, protocol: HTTP, port: 443}
+    # Reverse proxies whose X-Forwarded-For is believed, and whether HTTP clients may look up and cancel messages:
+    #   http: {trustedProxies: [10.30.0.0/24], readAccess: true}
     # Source of the client IP address that is matched against the networks in RelayDomains: Connection, ProxyProtocol or Unknown.
     # Until this is set, those networks match no client. See docs/guides/client-addresses.md for the value that your load balancer needs:
     #   clientAddress: Connection
@@ -53,8 +57,8 @@ delivery:
 domains: {}
 
 # Accounts for applications that log in to send mail. See: kubectl explain submissionaccount.spec
-# Each Secret, in the release's namespace, needs the key password and may have the key username.
-# The chart adds a listener on port 587 if no listener in edge.spec.listeners allows logins.
+# Each Secret, in the release's namespace, needs the key password, apiKey or both, and may have the key username.
+# The chart adds a listener on port 587 if no SMTP listener in edge.spec.listeners allows logins.
 #   - {name: shop, secretName: shop-smtp, senders: [example.com]}
 # Pods can log in with their ServiceAccount token (audience postroad) instead of a Secret:
 #   - {name: web, serviceAccountName: web, senders: [example.com]}

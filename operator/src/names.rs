@@ -57,6 +57,9 @@ pub const EVICTABLE_VOLUMES_ANNOTATION: &str =
 pub const CERT_RENEW_AFTER_ANNOTATION: &str = "postroad.dev/renew-after";
 /// Annotation of a Secret with a certificate: digest of the CA that signed it.
 pub const ISSUING_CA_ANNOTATION: &str = "postroad.dev/issued-by";
+/// Annotation on a certificate Secret and on the pods that use it: `true` if the certificate has
+/// the right that an EdgePool's `http.readAccess` needs.
+pub const READ_ACCESS_ANNOTATION: &str = "postroad.dev/read-access";
 /// Annotation of a RelayCluster: each new value starts a rotation of its generated CA.
 pub const ROTATE_CA_ANNOTATION: &str = "postroad.dev/rotate-ca";
 /// Annotation of a pod: when the operator last made its kubelet refresh the volumes (RFC 3339).
@@ -103,7 +106,7 @@ pub const POOL_CONFIG_FILE: &str = "pool.yaml";
 /// Names of additional pool files. Each holds the same resource as [`POOL_CONFIG_FILE`] with
 /// progressively more fields that older versions do not know. A node reads the last one that it
 /// knows and ignores the others.
-pub const NEWER_POOL_FILES: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
+pub const NEWER_POOL_FILES: [&str; 4] = [".pool", ".pool-2", ".pool-3", ".pool-4"];
 /// A node's data directory.
 pub const DATA_DIR: &str = "/var/lib/postroad";
 /// Port for clients of queue nodes.

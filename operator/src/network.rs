@@ -44,7 +44,7 @@ fn build_network_policy(name: &PoolIdentity, owners: &Value, listeners: &[u16]) 
         PoolRole::Edge => {
             let ports: Vec<Value> = listeners.iter().map(|number| port(*number)).collect();
             if !ports.is_empty() {
-                // SMTP clients may connect from anywhere.
+                // SMTP and HTTP clients may connect from anywhere.
                 ingress.push(json!({"ports": ports}));
             }
         }

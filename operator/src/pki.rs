@@ -2,7 +2,7 @@
 //!
 //! `internal_ca` creates and
 //! rotates the CA. A node's certificate is renewed after two thirds of its lifetime, or when the
-//! signing CA changes. Nodes load the new files without a restart.
+//! signing CA or its rights change. Nodes load the new files without a restart.
 //!
 //! `deletionPolicy` determines
 //! which Secrets are deleted with their owner ([`sync_owner_with_deletion_policy`]).
@@ -125,6 +125,8 @@ pub struct NodeCertRequest<'a> {
     pub desired_owners: Value,
     /// The role that the certificate grants.
     pub role: Role,
+    /// Whether an edge pool's certificate has read access. `None` keeps what it has.
+    pub read_access: Option<bool>,
     /// The pool name, or the node id of a queue node.
     pub name: String,
 }
@@ -154,6 +156,12 @@ pub async fn ensure_node_certificate(
     let secrets: Api<Secret> = Api::namespaced(client.clone(), leaf.namespace);
     let now = Timestamp::now();
     let issuer = issuer_digest(&ca.certificate);
+    let found = secrets.get_opt(&leaf.secret).await?;
+    let had_read_access = found.as_ref().is_some_and(|found| {
+        let annotations = found.annotations();
+        annotations.contains_key(names::READ_ACCESS_ANNOTATION)
+    });
+    let read_access = leaf.role == Role::Edge && leaf.read_access.unwrap_or(had_read_access);
     let good = |found: &Secret| {
         let annotations = found.metadata.annotations.as_ref();
         let note = |name: &str| {
@@ -165,8 +173,8 @@ pub async fn ensure_node_certificate(
             .and_then(|text| text.parse::<Timestamp>().ok());
         note(names::ISSUING_CA_ANNOTATION) == Some(&issuer)
             && renew.is_some_and(|renew| now < renew)
+            && had_read_access == read_access
     };
-    let found = secrets.get_opt(&leaf.secret).await?;
     let previous = found
         .as_ref()
         .and_then(tls_certificate_pem)
@@ -197,12 +205,16 @@ pub async fn ensure_node_certificate(
     if previous.is_some_and(|end| end.as_second().abs_diff(now.as_second()) == life.as_secs()) {
         life += Duration::from_secs(1);
     }
-    let pair =
-        pki::generate_leaf_certificate(ca, leaf.role, &leaf.name, SystemTime::from(now), life)?;
+    let grant = if read_access {
+        pki::Grant::EDGE_WITH_READ_ACCESS
+    } else {
+        leaf.role.into()
+    };
+    let pair = pki::generate_leaf_certificate(ca, grant, &leaf.name, SystemTime::from(now), life)?;
     let renew = now
         .checked_add(life * 2 / 3)
         .map_err(|error| Error::Internal(error.to_string()))?;
-    let object = json!({
+    let mut object = json!({
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {
             "name": leaf.secret, "labels": leaf.labels, "ownerReferences": leaf.desired_owners,
@@ -211,6 +223,9 @@ pub async fn ensure_node_certificate(
         "type": "kubernetes.io/tls",
         "stringData": {pki::NODE_CERTIFICATE_FILE: pair.certificate, pki::NODE_KEY_FILE: pair.key},
     });
+    if read_access {
+        object["metadata"]["annotations"][names::READ_ACCESS_ANNOTATION] = json!("true");
+    }
     ssa::apply(&secrets, controller, &object).await?;
     tracing::info!(
         secret = leaf.secret,

@@ -16,12 +16,12 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- $to -}}
 {{- end -}}
 
-{{- /* Ports of the edge pool's listeners that accounts can log in on, separated by spaces. */ -}}
+{{- /* Ports of the edge pool's SMTP listeners that accounts can log in on, separated by spaces. */ -}}
 {{- define "postroad-cluster.login-ports" -}}
 {{- $ports := list -}}
 {{- range .Values.edge.spec.listeners -}}
 {{- $usual := ternary "Optional" "Off" (hasPrefix "Submission" (toString .protocol)) -}}
-{{- if has (toString (.auth | default $usual)) (list "Optional" "Required") -}}
+{{- if and (ne (toString .protocol) "HTTP") (has (toString (.auth | default $usual)) (list "Optional" "Required")) -}}
 {{- $ports = append $ports (toString .port) -}}
 {{- end -}}
 {{- end -}}
@@ -49,7 +49,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- range .Values.edge.spec.listeners -}}
 {{- if and (eq (toString .protocol) "SMTP") (ne (toString .auth) "Required") -}}
 {{- $open = append $open .port -}}
-{{- else -}}
+{{- else if ne (toString .protocol) "HTTP" -}}
 {{- $others = append $others .port -}}
 {{- end -}}
 {{- end -}}

@@ -38,7 +38,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: The edge nodes of a RelayCluster, which accept mail over SMTP.
+        description: The edge nodes of a RelayCluster, which accept mail over SMTP and HTTP.
         properties:
           spec:
             description: A pool of edge nodes.
@@ -171,6 +171,35 @@ spec:
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
                 type: string
+              http:
+                description: Settings of the listeners with protocol HTTP.
+                properties:
+                  readAccess:
+                    default: false
+                    description: |-
+                      Lets clients look up and cancel their tenant's messages and manage its suppression list.
+                      The nodes' certificate then carries the right to do so for any tenant, so prefer a pool that
+                      the internet cannot reach. Without Kubernetes, issue that certificate with
+                      `postroad pki issue --role edge --read-access`.
+                    type: boolean
+                  trustedProxies:
+                    default: []
+                    description: |-
+                      Networks of the reverse proxies whose X-Forwarded-For and X-Forwarded-Proto header fields
+                      are believed, in CIDR notation; /0 is not allowed.
+                    items:
+                      maxLength: 49
+                      type: string
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-validations:
+                    - message: >-
+                        each network must be in CIDR notation with no host bits set, like 192.0.2.0/24
+                        or 2001:db8::/32; /0 is not allowed
+                      rule: >-
+                        self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) ==
+                        cidr(n).masked())
+                type: object
               limits:
                 default:
                   connections: 1000
@@ -225,8 +254,9 @@ spec:
                     auth:
                       description: |-
                         Whether clients authenticate (SMTP AUTH) on this listener. Defaults to `Off` for the SMTP
-                        protocol. For the other protocols, the default is `Optional` outside Kubernetes and `Required`
-                        on Kubernetes, except in pools created before this field existed.
+                        protocol, and is always `Required` for HTTP. For the other protocols, the default is `Optional`
+                        outside Kubernetes and `Required` on Kubernetes, except in pools created before this field
+                        existed.
                       enum:
                       - "Off"
                       - Optional
@@ -234,8 +264,8 @@ spec:
                       type: string
                     clearTextLoginNetworks:
                       description: |-
-                        Networks of legacy devices that may log in without TLS, as CIDR. Their passwords are exposed
-                        on the network, so only private networks are allowed.
+                        Networks of clients that may log in without TLS, as CIDR. Their passwords and API keys are
+                        exposed on the network, so only private networks are allowed.
                       items:
                         maxLength: 49
                         type: string
@@ -271,6 +301,7 @@ spec:
                       - SMTP
                       - Submission
                       - Submissions
+                      - HTTP
                       type: string
                     tls:
                       description: TLS on this port.
@@ -330,8 +361,18 @@ spec:
                   x-kubernetes-validations:
                   - message: >-
                       tls.mode must be Implicit for protocol Submissions, and Implicit is not allowed
-                      for other protocols
-                    rule: "!has(self.tls) || !has(self.tls.mode) || (self.tls.mode == 'Implicit') == (self.protocol == 'Submissions')"
+                      for protocols SMTP and Submission
+                    rule: >-
+                      self.protocol == 'HTTP' || !has(self.tls) || !has(self.tls.mode) ||
+                      (self.tls.mode == 'Implicit') == (self.protocol == 'Submissions')
+                  - message: >-
+                      HTTP has no STARTTLS; set tls.mode to Implicit for HTTPS, or to Disabled for
+                      plain HTTP
+                    rule: >-
+                      self.protocol != 'HTTP' || !has(self.tls) || !has(self.tls.mode) ||
+                      self.tls.mode == 'Implicit' || self.tls.mode == 'Disabled'
+                  - message: an HTTP listener always requires an API key or token; remove `auth`
+                    rule: self.protocol != 'HTTP' || !has(self.auth) || self.auth == 'Required'
                   - message: >-
                       containerPort is required, because no default can be derived from this
                       listener's port
@@ -569,7 +610,7 @@ spec:
             - message: >-
                 all STARTTLS listeners of a pool must have the same tls.mode; use one mode, or
                 create another EdgePool
-              rule: "!has(self.listeners) || self.listeners.all(a, a.protocol == 'Submissions' || self.listeners.all(b, b.protocol == 'Submissions' || (has(a.tls) && has(a.tls.mode) ? a.tls.mode : 'Optional') == (has(b.tls) && has(b.tls.mode) ? b.tls.mode : 'Optional')))"
+              rule: "!has(self.listeners) || self.listeners.all(a, a.protocol == 'Submissions' || a.protocol == 'HTTP' || self.listeners.all(b, b.protocol == 'Submissions' || b.protocol == 'HTTP' || (has(a.tls) && has(a.tls.mode) ? a.tls.mode : 'Optional') == (has(b.tls) && has(b.tls.mode) ? b.tls.mode : 'Optional')))"
             - message: >-
                 a listener that requires TLS needs a certificate; set tls.secretNames or
                 tls.issuerRef

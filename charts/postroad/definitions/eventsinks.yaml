@@ -112,8 +112,9 @@ spec:
                   - late_bounce
                   - complained
                   - gap
+                  - unsubscribed
                   type: string
-                maxItems: 13
+                maxItems: 14
                 type: array
               secretName:
                 description: |-

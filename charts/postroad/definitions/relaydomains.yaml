@@ -354,6 +354,12 @@ spec:
                       rule: >-
                         self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) ==
                         cidr(n).masked())
+                  recordSubject:
+                    description: |-
+                      Keeps the subject of mail from this domain in the history, where `trace`, the console and
+                      webhooks show it. Off by default, because subjects can contain login codes and personal
+                      data.
+                    type: boolean
                   returnPath:
                     description: |-
                       Replaces the envelope sender with a signed return path, so that asynchronous bounces and

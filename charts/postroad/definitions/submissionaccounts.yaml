@@ -40,12 +40,27 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          The username and password that an application uses to log in to a RelayCluster,
-          and the sender addresses that it may use.
+          The password, API keys or ServiceAccount that an application uses to log in to
+          a RelayCluster, and the sender addresses that it may use.
         properties:
           spec:
             description: An application that logs in to send mail, and what it may send.
             properties:
+              apiKeyHashes:
+                description: |-
+                  Hashes of API keys for the HTTP APIs, from `postroad account key`. They are valid in
+                  addition to the account's other credentials. A hash does not contain the key.
+                items:
+                  maxLength: 256
+                  minLength: 1
+                  type: string
+                maxItems: 8
+                type: array
+                x-kubernetes-validations:
+                - message: >-
+                    each entry must be a hash starting with API-KEY-1$, not the API key itself;
+                    generate one with `postroad account key`
+                  rule: self.all(h, h.startsWith('API-KEY-1$'))
               class:
                 description: |-
                   Class of the account's mail, a DNS label. Absent: that of the RelayDomain of its first
@@ -106,9 +121,10 @@ spec:
                     cidr(n).masked())
               secretName:
                 description: |-
-                  The Secret, in the same namespace, with `password` and optionally `username` and
-                  `previousPassword`, which stays valid while applications switch. Without Kubernetes: the
-                  directory `secrets/<secretName>` beside the resources, with files of these names.
+                  The Secret, in the same namespace, with `password`, `apiKey` or both, and optionally
+                  `username`. `previousPassword` and `previousApiKey` stay valid while applications switch.
+                  Without Kubernetes: the directory `secrets/<secretName>` beside the resources, with files of
+                  these names.
                 maxLength: 128
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -169,9 +185,9 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: >-
-                exactly one of secretName (the Secret with the password), serviceAccountName
-                and verifiers must be set
-              rule: "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) && self.verifiers.size() > 0].exists_one(one, one)"
+                exactly one of secretName (the Secret with the password or API key),
+                serviceAccountName and verifiers must be set, unless the account has only apiKeyHashes
+              rule: "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) && self.verifiers.size() > 0].exists_one(one, one) || has(self.apiKeyHashes) && !has(self.secretName) && !has(self.serviceAccountName) && (!has(self.verifiers) || self.verifiers.size() == 0)"
             - message: >-
                 senders is required; list the domains or addresses that the account may send
                 from

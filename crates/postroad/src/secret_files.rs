@@ -9,11 +9,13 @@
 //! secrets/NAME/tls.crt, tls.key  client certificate for a smart host
 //! secrets/NAME/ca.crt            trusted certificates for a next hop
 //! secrets/NAME/previousPassword  still accepted while an account's password is rotated
+//! secrets/NAME/apiKey            an account's API key, instead of or in addition to a password
+//! secrets/NAME/previousApiKey    still accepted while that key is rotated
 //! secrets/NAME/current, next     an EventSink's signing secrets; ca.crt is its receiver's CA
 //! ```
 //!
-//! For account passwords, only verifiers are kept. If a Secret becomes unreadable, its last good
-//! content stays in use.
+//! Nodes get only hashes of accounts' passwords and API keys. If a Secret becomes unreadable, its
+//! last good content stays in use.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -27,13 +29,14 @@ use resource::{
     AccountPasswordFile, CA_BUNDLE_FILE_NAME, CaBundle, CompiledResources, Document,
     WebhookSecrets, read_ca_bundle,
 };
+use sasl::api_key::{AccountTag, ApiKey, KEY_PREFIX};
 use sasl::{SALT_BYTES, ScramVerifier, Secret};
 
 /// The subdirectory of a resource directory that holds one directory per Secret, with its keys as
 /// files.
 pub const SECRETS_DIR_NAME: &str = "secrets";
-/// The files of a Secret that are read here, in addition to [`WebhookSecrets::SECRET_FILE_NAMES`],
-/// which includes `ca.crt`.
+/// The files of a Secret that are read here, in addition to [`AccountSecret::API_KEY_ENTRIES`] and
+/// [`WebhookSecrets::SECRET_FILE_NAMES`], which includes `ca.crt`.
 const LOGIN_FILE_NAMES: [&str; 7] = [
     USERNAME_FILE,
     PASSWORD,
@@ -66,6 +69,8 @@ pub struct LoginSecret {
     pub certificate: Option<CertificateBody>,
     /// The previous password, which stays valid during a rotation.
     pub previous: Option<Secret>,
+    /// An account's API keys, each with the name of its file.
+    pub api_keys: Vec<(&'static str, Secret)>,
 }
 
 /// Why a Secret cannot be used.
@@ -74,6 +79,14 @@ pub enum SecretError {
     /// A file cannot be read.
     #[error(transparent)]
     File(#[from] FileError),
+    /// The directory has none of the files to log in with.
+    #[error(
+        "{} contains no credentials; add a file named `password`, or `client-secret` or \
+         `refresh-token` for OAuth, or `tls.crt` and `tls.key` for a client certificate, or \
+         `apiKey` for an account",
+        keys::redacted_path(.0)
+    )]
+    NoCredentials(PathBuf),
     /// A file has invalid content.
     #[error("{} {reason}", keys::redacted_path(.path))]
     Content {
@@ -102,6 +115,25 @@ impl SecretError {
 /// # Errors
 /// The Secret has no password, or a file is unusable.
 pub fn read(resources: &Path, secret_name: &str) -> Result<LoginSecret, SecretError> {
+    read_with_api_keys(resources, secret_name, Vec::new())
+}
+
+/// Reads an account's Secret, which may hold API keys instead of a password.
+fn read_for_account(resources: &Path, secret_name: &str) -> Result<LoginSecret, SecretError> {
+    let dir = resources.join(SECRETS_DIR_NAME).join(secret_name);
+    let mut api_keys = Vec::new();
+    for name in AccountSecret::API_KEY_ENTRIES {
+        let key = none_if_missing(read_single_line(&dir.join(name)))?;
+        api_keys.extend(key.map(|key| (name, key.into())));
+    }
+    read_with_api_keys(resources, secret_name, api_keys)
+}
+
+fn read_with_api_keys(
+    resources: &Path,
+    secret_name: &str,
+    api_keys: Vec<(&'static str, Secret)>,
+) -> Result<LoginSecret, SecretError> {
     let dir = resources.join(SECRETS_DIR_NAME).join(secret_name);
     let password = none_if_missing(read_single_line(&dir.join(PASSWORD)))?;
     let client_secret = none_if_missing(read_single_line(&dir.join(CLIENT_SECRET_FILE)))?;
@@ -110,19 +142,14 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<LoginSecret, SecretEr
     let (password, client_secret) = match (password, client_secret) {
         (Some(password), client_secret) => (password, client_secret),
         (None, Some(client_secret)) => (client_secret, None),
-        (None, None) if read_client_certificate.is_some() || refresh_token.is_some() => {
+        (None, None)
+            if read_client_certificate.is_some()
+                || refresh_token.is_some()
+                || !api_keys.is_empty() =>
+        {
             (String::new(), None)
         }
-        (None, None) => {
-            return Err(SecretError::Content {
-                path: dir,
-                reason:
-                    "contains no credentials; add a file named `password`, or `client-secret` or \
-                     `refresh-token` for OAuth, or `tls.crt` and `tls.key` for a client \
-                     certificate"
-                        .into(),
-            });
-        }
+        (None, None) => return Err(SecretError::NoCredentials(dir)),
     };
     Ok(LoginSecret {
         username: none_if_missing(read_single_line(&dir.join(USERNAME_FILE)))?,
@@ -132,6 +159,7 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<LoginSecret, SecretEr
         certificate: read_client_certificate,
         previous: none_if_missing(read_single_line(&dir.join(PREVIOUS_PASSWORD_FILE)))?
             .map(Secret::from),
+        api_keys,
     })
 }
 
@@ -227,6 +255,7 @@ pub fn file_stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
         let dir = secret.path();
         LOGIN_FILE_NAMES
             .into_iter()
+            .chain(AccountSecret::API_KEY_ENTRIES)
             .chain(WebhookSecrets::SECRET_FILE_NAMES)
             .map(move |name| dir.join(name))
     });
@@ -291,12 +320,15 @@ impl SecretReader {
                 "account {} in namespace {}",
                 account.name, account.namespace
             );
-            let Some(login) =
-                self.read_login_or_last_good(&account.secret_name, &label, &mut found)
-            else {
+            let Some(login) = self.read_login_or_last_good(
+                read_for_account,
+                &account.secret_name,
+                &label,
+                &mut found,
+            ) else {
                 continue;
             };
-            if login.password.expose().is_empty() {
+            if login.password.expose().is_empty() && login.api_keys.is_empty() {
                 let reason = "secrets/NAME holds no password; write one into the file password";
                 let reason = reason.replace("NAME", &account.secret_name);
                 found.faults.push(format!("{label}: {reason}"));
@@ -304,10 +336,28 @@ impl SecretReader {
             }
             good.insert(account.secret_name.clone(), login.clone());
             let key = (account.namespace.clone(), account.name.clone());
-            let secret = match self.accounts.remove(&key) {
+            let mut secret = match self.accounts.remove(&key) {
                 Some((of, secret)) if of == login => secret,
                 _ => self.hash_account_passwords(account, &login),
             };
+            // One unusable key must not keep another from being added or revoked.
+            secret.api_keys.clear();
+            let tag = AccountTag::new(&account.namespace, &account.name);
+            for (file, key) in &login.api_keys {
+                match ApiKey::parse(key.expose(), tag) {
+                    Ok(key) => secret.api_keys.push(key.to_hash()),
+                    // Beside a password, this may be the application's key for another service.
+                    Err(_)
+                        if !secret.verifiers.is_empty()
+                            && !key.expose().starts_with(KEY_PREFIX) => {}
+                    Err(error) => {
+                        let name = &account.secret_name;
+                        found.faults.push(format!(
+                            "{label}: {SECRETS_DIR_NAME}/{name}/{file}: {error}"
+                        ));
+                    }
+                }
+            }
             let username = encode::account_username(resource_id(account), &account.spec, &secret);
             if let Some(other) = usernames.insert(username.to_lowercase(), label.clone()) {
                 found.faults.push(format!("{label}: username {username} is also used by {other}, so only one of them can log in; change one of the usernames"));
@@ -329,7 +379,8 @@ impl SecretReader {
         found.account_faults = found.faults.len();
         for one in &compiled.credentials {
             let label = format!("smart host credentials {}", one.secret_name);
-            if let Some(login) = self.read_login_or_last_good(&one.secret_name, &label, &mut found)
+            if let Some(login) =
+                self.read_login_or_last_good(read, &one.secret_name, &label, &mut found)
             {
                 good.insert(one.secret_name.clone(), login.clone());
                 let name = (one.namespace.clone(), one.secret_name.clone());
@@ -396,6 +447,7 @@ impl SecretReader {
     /// Returns a Secret's credentials, or its last good ones on error.
     fn read_login_or_last_good(
         &self,
+        read: fn(&Path, &str) -> Result<LoginSecret, SecretError>,
         secret_name: &str,
         label: &str,
         found: &mut LoadedSecrets,
@@ -408,7 +460,8 @@ impl SecretReader {
                     .last_good
                     .get(secret_name)
                     .filter(|_| !self.is_secret_removed(secret_name))
-                    .cloned();
+                    .cloned()
+                    .and_then(|former| Self::without_deleted_api_keys(former, &fault));
                 let consequence = match former {
                     Some(_) => "still using the previous credentials",
                     None => "login is not possible until the Secret is fixed",
@@ -419,6 +472,22 @@ impl SecretReader {
                 former
             }
         }
+    }
+
+    /// Deleting the last API key leaves a Secret without credentials, and must still revoke the
+    /// key. Returns `None` if nothing remains of `former`.
+    fn without_deleted_api_keys(
+        mut former: LoginSecret,
+        fault: &SecretError,
+    ) -> Option<LoginSecret> {
+        // A missing directory is more likely a missing volume.
+        if former.api_keys.is_empty()
+            || !matches!(fault, SecretError::NoCredentials(dir) if dir.is_dir())
+        {
+            return Some(former);
+        }
+        former.api_keys.clear();
+        (!former.password.expose().is_empty()).then_some(former)
     }
 
     /// Builds the verifiers for the current and previous password. They share a salt, so that a
@@ -432,7 +501,9 @@ impl SecretReader {
         let passwords = std::iter::once(&login.password).chain(&login.previous);
         AccountSecret {
             username: login.username.clone(),
+            api_keys: Vec::new(),
             verifiers: passwords
+                .filter(|password| !password.expose().is_empty())
                 .map(|password| ScramVerifier::from_password(password.expose(), salt))
                 .collect(),
         }

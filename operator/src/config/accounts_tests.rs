@@ -27,6 +27,7 @@ fn secret_with_password(password: &str) -> AccountSecret {
     AccountSecret {
         username: None,
         verifiers: vec![ScramVerifier::from_password(password, [7; SALT_BYTES])],
+        api_keys: Vec::new(),
     }
 }
 

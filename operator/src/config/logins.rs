@@ -1,6 +1,6 @@
 //! Reads the Secrets of accounts and smart hosts for the nodes.
 //!
-//! Account passwords leave the operator only as verifiers (salted hashes). Smart host credentials
+//! Accounts' passwords and API keys leave the operator only as hashes. Smart host credentials
 //! are encrypted with the cluster's sealing key, like DKIM keys.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,6 +14,7 @@ use resource::seal::{
     SmartHostSecretBody,
 };
 use resource::{Cluster, DeliveryPool, RelayDomain, SmartHostAuth, SubmissionAccount};
+use sasl::api_key::{AccountTag, ApiKey, ApiKeyError, KEY_PREFIX};
 use sasl::{SALT_BYTES, ScramVerifier};
 
 use super::compile::{self, AcceptedDomains, NamespaceLabels};
@@ -44,7 +45,7 @@ const REFRESH_TOKEN_DATA_KEY: &str = "refresh-token";
 /// Cached results of reading login Secrets, by cluster.
 #[derive(Default)]
 pub struct LoginSecretCaches {
-    accounts: SecretCache<AccountSecret>,
+    accounts: SecretCache<ParsedAccountSecret>,
     smart_host_credentials: SecretCache<SealedSecret>,
 }
 
@@ -123,8 +124,13 @@ pub async fn read_account_secrets(
                 inputs: format!("{secret} {}", sealing_key.id()),
             };
             let salt = sealing_key.password_salt(namespace, name);
+            let tag = AccountTag::new(namespace, name);
+            let before = previous
+                .as_ref()
+                .and_then(|made| made.value.current_or_previous());
+            let before = before.map(|before| before.usable.clone());
             let made = read_cached(context, previous, request, move |secret| {
-                parse_account_secret(secret, salt)
+                parse_account_secret(secret, salt, tag, before)
             })
             .await;
             Some(SecretReadResult::new(cache_key, made))
@@ -136,9 +142,12 @@ pub async fn read_account_secrets(
         .collect()
         .await;
     let mut known = HashMap::new();
-    let read = read.into_iter();
+    let read = read.into_iter().zip(references.accounts);
     let found = read
-        .map(|read| Some(read?.store_in_cache(&mut known)))
+        .map(|(read, account)| {
+            let value = read?.store_in_cache(&mut known);
+            Some(report_fault(account.spec.secret_name.as_deref()?, value))
+        })
         .collect();
     results.store_cluster_entries(cluster, known);
     found
@@ -205,9 +214,12 @@ enum LoginSecretError {
     /// The client certificate is unusable.
     #[error(transparent)]
     Certificate(#[from] ClientCertificateError),
-    /// An account's Secret has no password.
-    #[error("has no `{PASSWORD_DATA_KEY}` key")]
+    /// An account's Secret has neither a password nor an API key.
+    #[error("has no `{PASSWORD_DATA_KEY}` key and no `apiKey`")]
     MissingPassword,
+    /// An API key is unusable.
+    #[error("has an unusable `{0}` value: {1}")]
+    ApiKey(&'static str, ApiKeyError),
     /// The username would not fit in the account's status.
     #[error("has a `{USERNAME_DATA_KEY}` value longer than {USERNAME_CHARACTERS_MAX} characters")]
     UsernameTooLong,
@@ -225,13 +237,80 @@ enum LoginSecretError {
     TooLarge,
 }
 
-/// Parses an account's Secret.
+/// What an account's Secret yields.
+#[derive(Clone, Debug)]
+struct ParsedAccountSecret {
+    usable: AccountSecret,
+    /// What is wrong with the rest.
+    fault: Option<LoginSecretError>,
+}
+
+/// Turns a partly usable Secret into an unreadable one whose usable part still reaches the nodes.
+fn report_fault(
+    secret_name: &str,
+    value: SecretValue<ParsedAccountSecret>,
+) -> SecretValue<AccountSecret> {
+    match value {
+        SecretValue::Valid(ParsedAccountSecret { usable, fault }) => match fault {
+            None => SecretValue::Valid(usable),
+            Some(fault) => {
+                SecretValue::Unreadable(format!("Secret {secret_name} {fault}"), Some(usable))
+            }
+        },
+        SecretValue::Unreadable(text, before) => {
+            SecretValue::Unreadable(text, before.map(|before| before.usable))
+        }
+        SecretValue::Missing(text) => SecretValue::Missing(text),
+    }
+}
+
+/// Parses an account's Secret. An unusable password leaves the one in `before` valid. API keys are
+/// never carried over, so that no mistake elsewhere in the Secret keeps a removed key alive.
+///
+/// # Errors
+/// The password is unusable and the previous one is unknown, so nodes should keep what they have.
 fn parse_account_secret(
     secret: &Secret,
     salt: [u8; SALT_BYTES],
+    account: AccountTag,
+    before: Option<AccountSecret>,
+) -> Result<ParsedAccountSecret, LoginSecretError> {
+    let login = parse_passwords(secret, salt);
+    let has_password = login
+        .as_ref()
+        .is_ok_and(|login| !login.verifiers.is_empty());
+    let (mut api_keys, mut fault) = (Vec::new(), None);
+    for entry in AccountSecret::API_KEY_ENTRIES {
+        match secret_text(secret, entry) {
+            Ok(Some(text)) if text.starts_with(KEY_PREFIX) || !has_password => {
+                match ApiKey::parse(&text, account) {
+                    Ok(key) => api_keys.push(key.to_hash()),
+                    Err(error) => fault = Some(LoginSecretError::ApiKey(entry, error)),
+                }
+            }
+            Err(error) if !has_password => fault = Some(error.into()),
+            // Beside a password, an application's Secret may hold its key for another service.
+            _ => {}
+        }
+    }
+    let (login, fault) = match login {
+        Ok(login) if has_password || !api_keys.is_empty() => (login, fault),
+        Ok(login) => (
+            before.unwrap_or(login),
+            fault.or(Some(LoginSecretError::MissingPassword)),
+        ),
+        Err(error) => (before.ok_or_else(|| error.clone())?, Some(error)),
+    };
+    let usable = AccountSecret { api_keys, ..login };
+    Ok(ParsedAccountSecret { usable, fault })
+}
+
+/// Returns the username and the verifiers of the passwords, if the Secret has any.
+fn parse_passwords(
+    secret: &Secret,
+    salt: [u8; SALT_BYTES],
 ) -> Result<AccountSecret, LoginSecretError> {
-    let password =
-        secret_text(secret, PASSWORD_DATA_KEY)?.ok_or(LoginSecretError::MissingPassword)?;
+    let password = secret_text(secret, PASSWORD_DATA_KEY)?;
     let username = secret_text(secret, USERNAME_DATA_KEY)?;
     if username
         .as_ref()
@@ -240,11 +319,12 @@ fn parse_account_secret(
         return Err(LoginSecretError::UsernameTooLong);
     }
     let previous = secret_text(secret, PREVIOUS_PASSWORD_DATA_KEY)?;
-    let previous = previous.filter(|previous| *previous != password);
-    let passwords = [Some(password), previous];
+    let previous = previous.filter(|previous| password.as_ref().is_some_and(|own| own != previous));
+    let passwords = [password, previous];
     let verifiers = passwords.iter().flatten();
     Ok(AccountSecret {
         username,
+        api_keys: Vec::new(),
         verifiers: verifiers
             .map(|password| ScramVerifier::from_password(password, salt))
             .collect(),

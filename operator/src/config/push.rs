@@ -141,7 +141,10 @@ impl StoredConfig {
                 // Write the first RelayCluster document anyway. Without one, nodes would also miss
                 // the restrictions that they do enforce.
                 let is_cluster = document.key.kind == DocumentKind::RelayCluster;
-                if !is_cluster || self.documents.contains_key(&key) {
+                // Never hold back an account: the change may revoke a credential, and a node that
+                // ignores its API keys only refuses them.
+                let is_account = document.key.kind == DocumentKind::SubmissionAccount;
+                if !is_account && (!is_cluster || self.documents.contains_key(&key)) {
                     kept.insert(key);
                     continue;
                 }
@@ -417,6 +420,32 @@ mod tests {
             );
             assert!(change.deletes.is_empty());
         }
+    }
+
+    #[test]
+    fn an_account_with_api_keys_reports_older_nodes_but_does_not_wait() {
+        let body = resource::document::AccountBody {
+            api_keys: vec!["hash".into()],
+            suspended: true,
+            ..Default::default()
+        };
+        let mut account = sample_document("web", 1, b"");
+        account.key.kind = DocumentKind::SubmissionAccount;
+        account.body = prost::Message::encode_to_vec(&body).into();
+        let node = ConfigNode {
+            role: "edge".into(),
+            acknowledged: 1,
+            feature_level: 3,
+            ..ConfigNode::default()
+        };
+        let view = ConfigView {
+            nodes: vec![node],
+            ..ConfigView::default()
+        };
+        let stored = StoredConfig::from_view(&view);
+        let (written, outdated) =
+            stored.filter_supported_by_nodes(&[account], &mut BTreeSet::new(), &view);
+        assert_eq!((written.len(), outdated.len()), (1, 1));
     }
 
     #[test]

@@ -258,10 +258,18 @@ impl StatusWriter<'_> {
         let edges = list_in_cluster(self.context, namespace, |pool: &EdgePool| {
             pool.spec.cluster_ref.name == cluster
         });
+        let unsupported = |needs: Option<FeatureLevelRequirement>| {
+            let needs = needs?;
+            let node = view
+                .check_nodes_support_field(&needs.field, needs.feature_level)
+                .err()?;
+            Some(RolloutProgress::Rejected(node.to_string()))
+        };
         let mut nodes_pending = false;
         for pool in edges.await?.iter().filter(|pool| pool.spec.replicas > 0) {
             let before = pool.status.clone().unwrap_or_default().conditions;
-            let progress = edge(&pool.name_any());
+            let needs = FeatureLevelRequirement::for_edge_pool(&pool.spec);
+            let progress = unsupported(needs).unwrap_or_else(|| edge(&pool.name_any()));
             nodes_pending |=
                 status::write_pool_status(self.context, pool, &before, progress, &None).await?;
         }
@@ -275,12 +283,7 @@ impl StatusWriter<'_> {
         {
             let before = pool.status.clone().unwrap_or_default().conditions;
             let needs = FeatureLevelRequirement::for_pool(&pool.spec);
-            let progress = match needs
-                .map(|one| view.check_nodes_support_field(&one.field, one.feature_level))
-            {
-                Some(Err(node)) => RolloutProgress::Rejected(node.to_string()),
-                _ => delivery(&pool.name_any()),
-            };
+            let progress = unsupported(needs).unwrap_or_else(|| delivery(&pool.name_any()));
             let secrets = self.check_referenced_secrets(
                 logins::pool_smart_host_logins(pool),
                 &ca_bundles::pool_ca_secrets(pool),

@@ -153,6 +153,7 @@ impl DeliveryNodeSettings<'_> {
             owners,
             replicas: pool.spec.replicas,
             listeners: Vec::new(),
+            read_access: false,
             deployment,
             files: files::delivery_specs_by_version(&pool.spec)
                 .map(file)

@@ -1,10 +1,13 @@
 //! Builds the Kubernetes objects of an EdgePool.
 
 use k8s_openapi::api::core::v1::Service;
-use resource::{EdgePool, RelayCluster, ServiceType, TlsMode, TrafficPolicy};
+use resource::{EdgePool, ListenerProtocol, RelayCluster, ServiceType, TlsMode, TrafficPolicy};
 use serde_json::{Value, json};
 
-use crate::names::{ADMIN_PORT, PKI_DIR, POOL_CONFIG_DIR, PoolIdentity, PoolRole, SMTP_TLS_DIR};
+use crate::names::{
+    ADMIN_PORT, PKI_DIR, POOL_CONFIG_DIR, PoolIdentity, PoolRole, READ_ACCESS_ANNOTATION,
+    SMTP_TLS_DIR,
+};
 use crate::pool::build::{
     DeploymentParams, QUEUE_ADDRESS_FLAG, build_pool_deployment, wildcard_listen_address,
 };
@@ -69,8 +72,10 @@ pub fn build_deployment(
             first.clone(),
             "--tls-may-wait".into(),
         ]);
-        // API server validation ensures that all cleartext listeners have the same mode.
-        let any = |mode| spec.listeners.iter().any(|one| one.tls_mode() == mode);
+        // API server validation ensures that all cleartext SMTP listeners have the same mode.
+        let smtp = spec.listeners.iter();
+        let smtp = smtp.filter(|one| one.protocol != ListenerProtocol::HTTP);
+        let any = |mode| smtp.clone().any(|one| one.tls_mode() == mode);
         if any(TlsMode::Required) {
             args.push("--require-starttls".into());
         } else if any(TlsMode::Disabled) {
@@ -82,7 +87,7 @@ pub fn build_deployment(
         .iter()
         .map(|listener| (listener.name.clone(), listener.container_port()))
         .collect();
-    build_pool_deployment(DeploymentParams {
+    let mut deployment = build_pool_deployment(DeploymentParams {
         name,
         owners: ssa::owner_references(pool),
         replicas: spec.replicas,
@@ -99,7 +104,13 @@ pub fn build_deployment(
         accept_seconds: spec.shutdown_accept_seconds(),
         template: template::merge(&cluster.spec.template, &spec.template),
         cluster,
-    })
+    });
+    // A connection keeps the rights of the certificate that opened it, so a change needs new pods.
+    if spec.has_read_access() {
+        let annotations = &mut deployment["spec"]["template"]["metadata"]["annotations"];
+        annotations[READ_ACCESS_ANNOTATION] = json!("true");
+    }
+    deployment
 }
 
 /// Returns the distinct certificate Secrets of all listeners. The first is the default for clients
@@ -167,7 +178,13 @@ pub fn build_service(pool: &EdgePool, name: &PoolIdentity, exposure: ServiceExpo
         .listeners
         .iter()
         .map(|listener| {
-            json!({"name": listener.name, "port": listener.port, "targetPort": listener.name, "protocol": "TCP"})
+            let mut port = json!({"name": listener.name, "port": listener.port, "targetPort": listener.name, "protocol": "TCP"});
+            // Ingress controllers and service meshes choose how to reach the pods by this field.
+            if listener.protocol == ListenerProtocol::HTTP {
+                let is_https = listener.tls_mode() == TlsMode::Implicit;
+                port["appProtocol"] = json!(if is_https { "https" } else { "http" });
+            }
+            port
         })
         .collect();
     let mut spec = json!({

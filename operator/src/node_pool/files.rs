@@ -6,20 +6,28 @@ use resource::{Dane, DeliveryPoolSpec, EdgePoolSpec, MtaSts, SmtpExtension};
 use super::client_address;
 use super::logins::{self, UnsetAuthPolicy};
 
-/// Returns three variants of an EdgePool spec, one per node version: for versions without logins,
-/// for versions without milters, and for the current version.
-pub fn edge_specs_by_version(spec: &EdgePoolSpec, auth: UnsetAuthPolicy) -> [EdgePoolSpec; 3] {
+/// Returns the variants of an EdgePool spec, one per pool file: for versions without logins,
+/// without milters, without HTTP (two files, because one was added for delivery pools only), and
+/// for the current version.
+pub fn edge_specs_by_version(spec: &EdgePoolSpec, auth: UnsetAuthPolicy) -> [EdgePoolSpec; 5] {
     let spec = client_address::spec_for_nodes(spec);
     let newest = auth.with_login_fields(&spec).unwrap_or(spec);
+    let newer = resource::edge_pool_for_older_nodes(&newest);
     let mut older = EdgePoolSpec {
         authentication_id: None,
         milters: Vec::new(),
         block_lists: Vec::new(),
-        ..newest.clone()
+        ..newer.clone()
     };
     let extensions = &mut older.disabled_extensions;
     extensions.retain(|one| *one != SmtpExtension::Chunking);
-    [logins::without_login_fields(&older), older, newest]
+    [
+        logins::without_login_fields(&older),
+        older,
+        newer.clone(),
+        newer,
+        newest,
+    ]
 }
 
 /// Returns four variants of a DeliveryPool spec, one per node version: for versions without
@@ -77,6 +85,21 @@ mod tests {
         }
         let plain = of(json!({"listeners": [{"name": "smtp", "protocol": "SMTP", "port": 25}]}));
         assert_eq!(files_containing(&plain, ""), ["pool.yaml"]);
+    }
+
+    #[test]
+    fn older_edges_see_an_http_listener_as_one_that_requires_a_login() {
+        let pool = edge_pool(json!({
+            "listeners": [{"name": "api", "protocol": "HTTP", "port": 80, "tls": {"mode": "Disabled"},
+                           "clearTextLoginNetworks": ["10.0.0.0/8"]}],
+            "http": {"readAccess": true},
+        }));
+        let specs = edge_specs_by_version(&pool.spec, UnsetAuthPolicy::Offer);
+        let files = config_map_data(specs.map(|spec| json!(spec)));
+        for word in ["HTTP", "readAccess", "clearTextLoginNetworks"] {
+            assert_eq!(files_containing(&files, word), [".pool-4"], "{word}");
+        }
+        assert_eq!(files_containing(&files, "Required"), [".pool"]);
     }
 
     #[test]

@@ -126,7 +126,8 @@ impl UnsetAuthPolicy {
 
 fn is_submission_listener(listener: &Listener) -> bool {
     match listener.protocol {
-        ListenerProtocol::SMTP => false,
+        // HTTP always requires a key.
+        ListenerProtocol::SMTP | ListenerProtocol::HTTP => false,
         ListenerProtocol::Submission | ListenerProtocol::Submissions => true,
     }
 }

@@ -234,6 +234,7 @@ async fn apply_edge_pool(
             .iter()
             .map(|listener| listener.container_port())
             .collect(),
+        read_access: pool.spec.has_read_access(),
         deployment,
         files: files::edge_specs_by_version(&pool.spec, clients.auth)
             .map(file)
@@ -400,7 +401,7 @@ async fn renew_certificate_only(
     cluster: &RelayCluster,
 ) -> Result<(), Error> {
     match pki::find_ca(&context.client, &name.namespace, &name.cluster).await? {
-        Some(ca) => renew_node_certificate(context, name, owners, &ca, &cluster.spec).await,
+        Some(ca) => renew_node_certificate(context, name, owners, &ca, &cluster.spec, None).await,
         None => Ok(()),
     }
 }
@@ -411,6 +412,8 @@ struct PoolObjects {
     owners: Value,
     replicas: i32,
     listeners: Vec<u16>,
+    /// The nodes' certificate needs read access.
+    read_access: bool,
     deployment: Value,
     /// The contents of the nodes' config files: the pool's resource serialized for each node
     /// version, oldest first.
@@ -433,7 +436,15 @@ impl PoolObjects {
                 name.cluster
             ))
         })?;
-        renew_node_certificate(context, name, &self.owners, &ca, cluster).await?;
+        renew_node_certificate(
+            context,
+            name,
+            &self.owners,
+            &ca,
+            cluster,
+            Some(self.read_access),
+        )
+        .await?;
         let (owners, wanted) = (&self.owners, cluster.network_policy);
         network::apply(
             context,

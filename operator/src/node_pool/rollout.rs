@@ -71,11 +71,14 @@ fn record_previous_image(wanted: &mut Value, running: &Value) {
     }
 }
 
-/// Hashes the settings that affect mail handling: listeners, trust in client addresses and the
-/// queue. The Service and the pool file follow such changes immediately, so the pods must too.
+/// Hashes the settings that affect mail handling: listeners, trust in client addresses, read
+/// access and the queue. The Service and the pool file follow such changes immediately, so the pods
+/// must too.
 fn hash_urgent_settings(template: &Value) -> String {
     let container = &template["spec"]["containers"][0];
-    let parts = ["args", "env", "ports", "volumeMounts"].map(|part| &container[part]);
+    let mut parts =
+        Vec::from(["args", "env", "ports", "volumeMounts"].map(|part| &container[part]));
+    parts.extend(template["metadata"]["annotations"].get(names::READ_ACCESS_ANNOTATION));
     names::stable_hash_hex(&replace_ipv6_wildcards(&json!(parts).to_string()))
 }
 

@@ -52,6 +52,30 @@ fn starttls_mode_is_independent_of_other_listeners_certificates() {
 }
 
 #[test]
+fn http_listeners_get_ports_but_leave_starttls_alone() {
+    let build = |read_access: bool| {
+        let pool = edge_pool(json!({"http": {"readAccess": read_access}, "listeners": [
+            {"name": "smtp", "protocol": "SMTP", "port": 25, "tls": {"secretNames": ["a"]}},
+            {"name": "http", "protocol": "HTTP", "port": 80, "tls": {"mode": "Disabled"}},
+            {"name": "https", "protocol": "HTTP", "port": 443},
+        ]}));
+        let name = edge::pool_identity(&pool, "mail");
+        (
+            edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100"),
+            edge::build_service(&pool, &name, edge::ServiceExposure::Now),
+        )
+    };
+    let (deployment, service) = build(false);
+    let flag = |name| container_flag_value(&deployment, name).expect("the flag is set");
+    assert!(flag("--listen").ends_with(":2580") && flag("--listen-tls").ends_with(":2943"));
+    assert!(!deployment.to_string().contains("--no-starttls"));
+    let protocols = [0, 1, 2].map(|n| service["spec"]["ports"][n]["appProtocol"].as_str());
+    assert_eq!(protocols, [None, Some("http"), Some("https")]);
+    let pod = |deployment: &Value| deployment["spec"]["template"].clone();
+    assert_ne!(pod(&build(true).0), pod(&deployment), "pods must restart");
+}
+
+#[test]
 fn edge_uses_unprivileged_ports_and_has_time_to_drain() {
     let pool = edge_pool(json!({
         "replicas": 3, "drainSeconds": 30,

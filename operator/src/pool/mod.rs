@@ -21,13 +21,15 @@ pub mod status;
 #[cfg(test)]
 pub mod tests;
 
-/// Issues or renews the certificate of a pool's nodes when due.
+/// Issues or renews the certificate of a pool's nodes when due. `read_access` is as in
+/// [`NodeCertRequest`].
 pub async fn renew_node_certificate(
     context: &ControllerContext,
     name: &PoolIdentity,
     owners: &Value,
     ca: &CertificateAndKey,
     cluster: &RelayClusterSpec,
+    read_access: Option<bool>,
 ) -> Result<(), Error> {
     let (controller, role) = match name.component {
         PoolRole::Edge => (ControllerId::EdgePool, Role::Edge),
@@ -40,6 +42,7 @@ pub async fn renew_node_certificate(
         labels: json!(name.labels()),
         desired_owners: owners.clone(),
         role,
+        read_access,
         name: name.pool.clone(),
     };
     let tls = &cluster.internal_tls;

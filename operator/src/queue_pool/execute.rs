@@ -384,6 +384,7 @@ async fn renew_node_certificate(
         labels: json!(inputs.pool_name.labels()),
         desired_owners: ssa::owner_references(inputs.pool),
         role: Role::Queue,
+        read_access: None,
         name: node.to_string(),
     };
     let tls = &inputs.cluster.spec.internal_tls;

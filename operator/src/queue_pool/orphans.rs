@@ -316,7 +316,7 @@ async fn reconcile_orphaned_nodes(
     };
     let ca = pki::find_ca(&context.client, &name.namespace, &name.cluster).await?;
     if let Some((ca, cluster)) = ca.zip(cluster) {
-        renew_node_certificate(context, name, &json!([]), &ca, &cluster.spec).await?;
+        renew_node_certificate(context, name, &json!([]), &ca, &cluster.spec, None).await?;
     }
     Ok(())
 }

@@ -12,12 +12,12 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{ExternalMailServer, KubernetesCluster, POSTROAD_IMAGE};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::relay::{Relay, SHORT_TIMEOUT};
 
 /// Namespace of the application.
-const APP_NAMESPACE: &str = "shop";
+pub const APP_NAMESPACE: &str = "shop";
 /// A client script that prints the code and text of the first rejection, or `250`. Without a
 /// recipient, it only logs in.
 const SMTP_CLIENT_SCRIPT: &str = r#"
@@ -125,8 +125,13 @@ fn write_password_secret(
     if let Some(previous) = previous {
         texts["previousPassword"] = json!(previous);
     }
+    write_secret(cluster, "smtp", &texts)
+}
+
+/// Creates or replaces a Secret in the application's namespace.
+pub fn write_secret(cluster: &KubernetesCluster, name: &str, texts: &Value) -> Result<()> {
     let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "smtp", "namespace": APP_NAMESPACE}, "stringData": texts,
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "namespace": APP_NAMESPACE}, "stringData": texts,
     });
     // Replace instead of applying. An omitted key would otherwise remain, because it is stored in a
     // different field.
@@ -136,7 +141,7 @@ fn write_password_secret(
 
 /// Returns an account in the application's namespace. `by` is the name and value of its login
 /// field.
-fn account_manifest(name: &str, by: (&str, &str), sender: &str) -> String {
+pub fn account_manifest(name: &str, by: (&str, &str), sender: &str) -> String {
     let account = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "SubmissionAccount", "metadata": {"name": name, "namespace": APP_NAMESPACE},
         "spec": {"clusterRef": {"name": "postroad", "namespace": "mail"}, (by.0): by.1, "senders": [sender]},
@@ -145,7 +150,7 @@ fn account_manifest(name: &str, by: (&str, &str), sender: &str) -> String {
 }
 
 /// Returns an outbound RelayDomain for a namespace.
-fn relay_domain_manifest(namespace: &str, name: &str) -> String {
+pub fn relay_domain_manifest(namespace: &str, name: &str) -> String {
     let domain = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain", "metadata": {"name": name, "namespace": namespace},
         "spec": {

@@ -23,6 +23,7 @@
 //! tenants.rs        tenant isolation
 //! sinks.rs          which tenants' events a webhook receives
 //! accounts.rs       logins and allowed senders
+//! http.rs           sending by HTTP with tokens and API keys, and read access
 //! plugin.rs         kubectl postroad: roles and the support bundle
 //! console.rs        the plugin's web console
 //! proxy.rs          relay permissions behind a TCP proxy
@@ -73,6 +74,8 @@ mod drain;
 mod ended;
 #[path = "failure.rs"]
 mod failure;
+#[path = "http.rs"]
+mod http;
 #[path = "image.rs"]
 mod image;
 #[path = "imported.rs"]

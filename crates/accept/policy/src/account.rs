@@ -32,13 +32,18 @@ pub fn smtp_auth_options(catalog: &Catalog, client: &ClientContext) -> Option<Sm
         AuthUse::Optional => false,
         AuthUse::Required => true,
     };
-    let mut networks = listener.cleartext_login_networks.iter();
-    let own = client.address;
     Some(SmtpAuthOptions {
-        allows_plaintext: own.is_some_and(|own| networks.any(|network| network.contains(&own))),
+        allows_plaintext: is_in_cleartext_login_network(client),
         required,
         accepts_tokens: catalog.token_issuer().is_some(),
     })
+}
+
+/// Returns true if the listener lets the client's network log in without TLS.
+pub(crate) fn is_in_cleartext_login_network(client: &ClientContext) -> bool {
+    let mut networks = client.listener.cleartext_login_networks.iter();
+    let own = client.address;
+    own.is_some_and(|own| networks.any(|network| network.contains(&own)))
 }
 
 /// Decides whether a client may log in as its `account`. Without the correct password, the reply
@@ -89,9 +94,10 @@ pub(crate) fn revalidate_session_account<'a>(
         return Ok(None);
     };
     let is_same = |now: &&Arc<Account>| {
-        let keeps_credential = match at_login.verifiers.first() {
-            Some(password) => now.verifiers.contains(password),
-            None => now.service_account == at_login.service_account,
+        let keeps_credential = match (at_login.verifiers.first(), at_login.api_keys.first()) {
+            (Some(password), _) => now.verifiers.contains(password),
+            (None, Some(key)) => now.api_keys.contains(key),
+            (None, None) => now.service_account == at_login.service_account,
         };
         now.name == at_login.name && keeps_credential && may_log_in(now, client).is_ok()
     };

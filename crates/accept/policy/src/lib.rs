@@ -4,6 +4,8 @@
 //!   login.
 //! * **AUTH** ([`smtp_auth_options`], [`authenticate_bearer()`], [`check_login`]): whether AUTH is
 //!   offered, which account a token belongs to, and whether the account may log in.
+//! * **HTTP requests** ([`may_send_key`], [`authenticate_http_bearer`],
+//!   [`authenticate_access_key`]): the same for API keys.
 //! * **MAIL** ([`check_sender`]): whether the client may use the sender address.
 //! * **RCPT** ([`admit_feedback_recipient()`], [`authorize_recipient`], [`check_source_routing`],
 //!   [`check_recipient_or_get_targets`]): whether the recipient is accepted, and for which tenant.
@@ -30,6 +32,7 @@ use message::{Reply, ReversePath};
 use resource::{Account, Catalog, ListenerSettings};
 
 mod account;
+mod api_key;
 mod authentication;
 mod bearer;
 mod failed_logins;
@@ -44,6 +47,9 @@ mod verdict;
 mod tests;
 
 pub use account::{SmtpAuthOptions, check_login, smtp_auth_options};
+pub use api_key::{
+    authenticate_access_key, authenticate_api_key, authenticate_http_bearer, may_send_key,
+};
 pub use authentication::{DmarcDisposition, RecipientDmarcModes, check_dmarc};
 pub use bearer::{authenticate_bearer, looks_like_jwt};
 pub use failed_logins::FailedLoginTracker;

@@ -3,12 +3,13 @@
 use std::time::Instant;
 
 use message::{Destination, Mailbox};
-use resource::{AuthUse, TlsMode};
+use resource::{AuthUse, ListenerProtocol, TlsMode};
 use sasl::ScramVerifier;
 
 use super::*;
 
 mod account;
+mod api_key;
 mod authentication;
 mod bearer;
 mod priorities;
@@ -63,6 +64,7 @@ fn submission_listener(auth: AuthUse) -> Arc<ListenerSettings> {
         name: "submission".into(),
         port: 587,
         declared_port: 587,
+        protocol: ListenerProtocol::Submission,
         submission: true,
         tls: TlsMode::Optional,
         auth,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use message::Mailbox;
 use sasl::ScramVerifier;
+use sasl::api_key::{AccountTag, ApiKeyHash};
 
 use crate::addresses::AddressPattern;
 use crate::wildcard::DomainDeclarationIndex;
@@ -25,6 +26,8 @@ pub struct Account {
     pub class: Arc<str>,
     /// Password verifiers: two during rotation, none if no password is set.
     pub verifiers: Vec<ScramVerifier>,
+    /// The stored API keys, for the HTTP APIs.
+    pub api_keys: Vec<ApiKeyHash>,
     /// The tenant's ServiceAccount whose tokens authenticate as this account.
     pub service_account: Option<Arc<str>>,
     /// Networks allowed to log in. Empty allows all.
@@ -47,6 +50,7 @@ impl Account {
     pub fn logged_in_with(&self, password: Option<ScramVerifier>) -> Arc<Account> {
         Arc::new(Account {
             verifiers: password.into_iter().collect(),
+            api_keys: Vec::new(),
             ..self.clone()
         })
     }
@@ -88,12 +92,15 @@ impl fmt::Debug for Account {
     }
 }
 
-/// Accounts indexed by username and by ServiceAccount.
+/// Accounts indexed by username, by ServiceAccount and by API key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AccountIndex {
     pub by_username: HashMap<String, Arc<Account>>,
     /// Accounts keyed by the `namespace/name` of their Kubernetes ServiceAccount.
     pub by_service_account: HashMap<String, Arc<Account>>,
+    /// One copy of an account for each of its API keys, with that key as its only credential. They
+    /// are made here so that no request has to make one.
+    pub by_api_key: HashMap<AccountTag, Vec<Arc<Account>>>,
 }
 
 impl AccountIndex {
@@ -104,6 +111,15 @@ impl AccountIndex {
             let name = format!("{}/{name}", account.tenant);
             let of = self.by_service_account.entry(name);
             of.or_insert_with(|| account.clone());
+        }
+        for key in &account.api_keys {
+            let login = Account {
+                verifiers: Vec::new(),
+                api_keys: vec![key.clone()],
+                ..Account::clone(&account)
+            };
+            let logins = self.by_api_key.entry(key.account()).or_default();
+            logins.push(Arc::new(login));
         }
         let name = normalize_username(&account.username);
         self.by_username.entry(name).or_insert(account);

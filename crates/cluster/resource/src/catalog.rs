@@ -1,12 +1,13 @@
 //! The compiled configuration that nodes query.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use message::{AddressDetail, Mailbox};
+use sasl::api_key::AccountTag;
 
 use crate::account::{Account, AccountIndex, normalize_username};
 use crate::address_scope::{ForbiddenAddress, check_next_hop};
@@ -142,6 +143,8 @@ pub struct Catalog {
     pub(crate) allowed_senders: Vec<AllowedSenderNetwork>,
     /// Indices into `allowed_senders`, by declared domain.
     pub(crate) permitted_sender_networks: HashMap<Arc<str>, Vec<usize>>,
+    /// The declared domains that set `outbound.recordSubject`.
+    pub(crate) subject_domains: HashSet<Arc<str>>,
     /// The pool's smart hosts, in order.
     pub(crate) smart_hosts: Arc<[SmartHost]>,
     /// Smart hosts by declared sender domain.
@@ -347,6 +350,15 @@ impl Catalog {
             .map(|declared| &**declared)
     }
 
+    /// Returns true if the history keeps the subject of a tenant's mail from `sender_domain`
+    /// (lowercase A-labels).
+    pub fn records_subject(&self, tenant: &str, sender_domain: &str) -> bool {
+        let declared = self.declarations.outbound_declaration_for(sender_domain);
+        declared.is_some_and(|declared| {
+            *declared.tenant == *tenant && self.subject_domains.contains(&declared.domain)
+        })
+    }
+
     /// Returns the retry schedule for deferred mail.
     pub fn retry_schedule(&self) -> &RetrySchedule {
         &self.retry_schedule
@@ -481,6 +493,13 @@ impl Catalog {
     ) -> Option<&Arc<Account>> {
         let name = format!("{namespace}/{service_account}");
         self.accounts.by_service_account.get(&name)
+    }
+
+    /// Returns one copy of an account for each of its API keys, with that key as its only
+    /// credential.
+    pub fn api_key_logins(&self, account: AccountTag) -> &[Arc<Account>] {
+        let logins = self.accounts.by_api_key.get(&account);
+        logins.map_or(&[], Vec::as_slice)
     }
 
     /// Returns true if at least one account exists.

@@ -90,8 +90,8 @@ pub struct DkimKeyFile {
     pub has_smart_hosts: bool,
 }
 
-/// An account whose password is in files of the directory: `secrets/<secret_name>/password`, and
-/// `previousPassword` and `username` when they are there.
+/// An account whose credentials are in files of the directory: `secrets/<secret_name>/password` or
+/// `apiKey`, and `previousPassword`, `previousApiKey` and `username` when they are there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountPasswordFile {
     /// Namespace of the SubmissionAccount.

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use message::{AddressDetail, Mailbox};
 use prost::Message;
 use sasl::ScramVerifier;
+use sasl::api_key::{AccountTag, ApiKeyError, ApiKeyHash};
 
 use crate::addresses::{AddressPattern, AddressPatternError};
 use crate::catalog::{InboundDomainSettings, RetrySchedule};
@@ -17,6 +18,7 @@ use crate::document::{
 };
 use crate::encode::FieldErrors;
 use crate::hostname::{HostnameError, parse_hostname};
+use crate::kind::submission_account::encode::parse_api_key_hash;
 use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::PacingConfig;
 use crate::recipient_restrictions::RecipientRestrictions;
@@ -67,6 +69,9 @@ pub(crate) enum DecodeError {
     /// A password verifier is invalid.
     #[error(transparent)]
     Verifier(#[from] sasl::VerifierParseError),
+    /// A stored API key is invalid, or belongs to another account.
+    #[error(transparent)]
+    ApiKey(#[from] ApiKeyError),
     /// A smart host's login is unusable.
     #[error(transparent)]
     Login(#[from] SmartHostLoginError),
@@ -155,6 +160,7 @@ pub(crate) struct DecodedOutboundSettings {
     pub limits: HourlySendingLimits,
     pub smart_hosts: Arc<[SmartHost]>,
     pub return_path: Option<Arc<str>>,
+    pub record_subject: bool,
 }
 
 /// A DKIM key whose private part is still encrypted.
@@ -177,6 +183,7 @@ pub struct EncryptedDkimKey {
 pub(crate) struct DecodedAccount {
     pub username: Arc<str>,
     pub verifiers: Vec<ScramVerifier>,
+    pub api_keys: Vec<ApiKeyHash>,
     pub senders: Arc<[AddressPattern]>,
     /// Mail class. `None` uses the class of the first sender's domain.
     pub class: Option<Arc<str>>,
@@ -319,6 +326,7 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
             sign: signing.map(|signing| signing.defer_unsigned),
             sign_headers: outbound.sign_headers.into_iter().map(Arc::from).collect(),
             limits: limits(outbound.limits),
+            record_subject: outbound.record_subject,
             return_path: (!outbound.return_path_domain.is_empty())
                 .then(|| outbound.return_path_domain.into()),
             smart_hosts: outbound
@@ -354,7 +362,15 @@ pub(crate) fn decode_dkim_key(body: DkimKeyBody) -> Result<EncryptedDkimKey, Dec
     })
 }
 
-pub(crate) fn decode_account(body: AccountBody) -> Result<DecodedAccount, DecodeError> {
+pub(crate) fn decode_account(
+    key: &DocumentKey,
+    body: AccountBody,
+) -> Result<DecodedAccount, DecodeError> {
+    let tag = AccountTag::new(&key.namespace, &key.name);
+    let api_keys = body
+        .api_keys
+        .iter()
+        .map(|text| parse_api_key_hash(text, tag));
     let verifiers = body
         .verifiers
         .iter()
@@ -364,6 +380,7 @@ pub(crate) fn decode_account(body: AccountBody) -> Result<DecodedAccount, Decode
     Ok(DecodedAccount {
         username: body.username.into(),
         verifiers: verifiers.collect::<Result<_, _>>()?,
+        api_keys: api_keys.collect::<Result<_, _>>()?,
         senders: senders.collect::<Result<_, _>>()?,
         class: match body.class.as_str() {
             "" => None,

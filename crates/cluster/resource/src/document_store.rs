@@ -124,7 +124,7 @@ impl ConfigDocumentStore {
                 self.issuers.insert(key.clone(), issuer);
             }
             DocumentKind::SubmissionAccount => {
-                let login = decode::decode_account(decode_protobuf_body(body)?)?;
+                let login = decode::decode_account(key, decode_protobuf_body(body)?)?;
                 let former = self.accounts.insert(key.clone(), login);
                 changed.accounts.entry(key.clone()).or_insert(former);
             }
@@ -276,6 +276,9 @@ impl ConfigDocumentStore {
                     },
                 });
             catalog.allowed_senders.extend(allowed_senders);
+            if outbound.record_subject {
+                catalog.subject_domains.insert(domain.domain.clone());
+            }
             if !outbound.smart_hosts.is_empty() {
                 let hosts = outbound.smart_hosts.clone();
                 catalog
@@ -322,6 +325,7 @@ impl ConfigDocumentStore {
                 tenant: key.namespace.as_str().into(),
                 class: class.unwrap_or_else(|| DEFAULT_MAIL_CLASS.into()),
                 verifiers: login.verifiers.clone(),
+                api_keys: login.api_keys.clone(),
                 service_account: login.service_account.as_deref().map(Into::into),
                 networks: login.networks.clone(),
                 messages_per_hour: login.limits.messages,

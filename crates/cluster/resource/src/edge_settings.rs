@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use crate::filters::{BlockListSettings, MilterSettings};
-use crate::kind::{AuthUse, ClientAddress, EdgeLimits, SmtpExtension, TlsMode};
+use crate::kind::{AuthUse, ClientAddress, EdgeLimits, ListenerProtocol, SmtpExtension, TlsMode};
 use crate::validate::{NetworkError, parse_proxy_network};
 
 /// Settings and limits of one edge node.
@@ -34,6 +34,8 @@ pub struct EdgeSettings {
     pub client_address: Option<ClientAddress>,
     /// Networks of trusted proxies that send PROXY protocol headers.
     pub proxies: TrustedProxyNetworks,
+    /// Settings of the HTTP listeners.
+    pub http: HttpSettings,
     /// Per-port settings, if any are declared.
     pub listeners: Vec<ListenerSettings>,
     /// The authserv-id (RFC 8601 section 2.5), lower-case A-labels; `None`: the node's host name.
@@ -42,6 +44,15 @@ pub struct EdgeSettings {
     pub milters: Arc<[MilterSettings]>,
     /// DNS block lists, in order.
     pub block_lists: Arc<[BlockListSettings]>,
+}
+
+/// Settings of a node's HTTP listeners.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HttpSettings {
+    /// Reverse proxies whose X-Forwarded-For and X-Forwarded-Proto header fields are believed.
+    pub trusted_proxies: TrustedProxyNetworks,
+    /// Clients may look up and cancel messages and manage suppressions.
+    pub read_access: bool,
 }
 
 /// Settings of one listening port.
@@ -53,6 +64,8 @@ pub struct ListenerSettings {
     pub port: u16,
     /// The declared port: the Service's port, or the node's own if there is no Service.
     pub declared_port: u16,
+    /// The protocol that clients speak.
+    pub protocol: ListenerProtocol,
     /// The port is for mail submission (RFC 6409) rather than for other mail servers.
     pub submission: bool,
     /// The port's TLS mode.
@@ -61,6 +74,13 @@ pub struct ListenerSettings {
     pub auth: AuthUse,
     /// Networks whose clients may log in without TLS.
     pub cleartext_login_networks: Vec<IpNet>,
+}
+
+impl ListenerSettings {
+    /// Returns true if the port serves the HTTP APIs instead of SMTP.
+    pub fn is_http(&self) -> bool {
+        self.protocol == ListenerProtocol::HTTP
+    }
 }
 
 impl SmtpExtension {
@@ -79,7 +99,7 @@ impl SmtpExtension {
     }
 }
 
-/// Networks of trusted proxies, which send PROXY protocol headers.
+/// Networks of trusted proxies, which may state their clients' addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustedProxyNetworks(Arc<[IpNet]>);
 
@@ -131,6 +151,7 @@ impl EdgeSettings {
             disabled_extensions: Vec::new(),
             client_address: None,
             proxies: TrustedProxyNetworks::default(),
+            http: HttpSettings::default(),
             listeners: Vec::new(),
             authentication_id: None,
             milters: Arc::default(),

@@ -13,7 +13,7 @@ pub use crate::kind::queue_pool::encode::validate_queue_pool;
 pub use crate::kind::relay_cluster::encode::encode_relay_cluster;
 pub use crate::kind::relay_domain::encode::{encode_placeholder_domain, encode_relay_domain};
 pub use crate::kind::submission_account::encode::{
-    AccountSecret, account_username, encode_submission_account,
+    API_KEY_HASHES_MAX, AccountSecret, account_username, encode_submission_account,
 };
 
 pub use crate::ca_bundle::encode_ca_bundle_document;

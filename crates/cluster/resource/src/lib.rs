@@ -87,7 +87,7 @@ pub use document::{
 };
 pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
 pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains};
-pub use edge_settings::{EdgeSettings, ListenerSettings, TrustedProxyNetworks};
+pub use edge_settings::{EdgeSettings, HttpSettings, ListenerSettings, TrustedProxyNetworks};
 pub use error::{ConfigDiagnostic, InvalidResourcesError};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
 pub use hostname::{
@@ -104,7 +104,7 @@ pub use ownership::{
 pub use parse::{Metadata, declares_account, declares_nothing};
 pub use recipient_restrictions::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
 pub use recipients::RecipientValidation;
-pub use requirement::pool_for_older_nodes;
+pub use requirement::{edge_pool_for_older_nodes, pool_for_older_nodes};
 pub use retired::{
     RETIREMENT_GRACE_MS, RetireDomainError, RetiredDomain, domain_of_key, retire_domain_document,
 };

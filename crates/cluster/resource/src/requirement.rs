@@ -3,10 +3,17 @@
 //!
 //! Only explicit settings count. Older nodes ignore preset values and work as before.
 
+use events::EventKind;
 use prost::Message;
 
-use crate::document::{ClusterBody, Document, DocumentKind, DomainBody, FeatureLevelRequirement};
-use crate::kind::{DeliveryPoolSpec, OAuthCredential, RelayDomainSpec, SmartHostSpec};
+use crate::document::{
+    AccountBody, ClusterBody, Document, DocumentKind, DomainBody, EventSinkBody,
+    FeatureLevelRequirement,
+};
+use crate::kind::{
+    AuthUse, DeliveryPoolSpec, EdgePoolSpec, ListenerProtocol, OAuthCredential, RelayDomainSpec,
+    SmartHostSpec, TlsMode,
+};
 
 /// The feature level from which nodes enforce `access.nextHopNetworks` and
 /// `access.maxTokenLifetimeSeconds`.
@@ -16,6 +23,9 @@ const ACCESS_LIMITS_FEATURE_LEVEL: u32 = 1;
 const NEXT_HOP_SETTINGS_FEATURE_LEVEL: u32 = 2;
 /// The first node feature level that supports `delivery.catch`.
 const CATCH_FEATURE_LEVEL: u32 = 3;
+/// The first node feature level that supports HTTP listeners, API keys,
+/// `outbound.recordSubject` and the event `unsubscribed`.
+const HTTP_FEATURE_LEVEL: u32 = 4;
 /// A name that no Secret can have, since Kubernetes forbids underscores.
 const NO_SUCH_SECRET: &str = "needs_a_newer_node";
 
@@ -51,6 +61,22 @@ impl FeatureLevelRequirement {
             DocumentKind::DeliveryPool => FeatureLevelRequirement::for_pool(
                 &serde_json::from_slice::<DeliveryPoolSpec>(body).ok()?,
             ),
+            DocumentKind::EdgePool => FeatureLevelRequirement::for_edge_pool(
+                &serde_json::from_slice::<EdgePoolSpec>(body).ok()?,
+            ),
+            DocumentKind::SubmissionAccount => {
+                let has_keys = !AccountBody::decode(body).ok()?.api_keys.is_empty();
+                has_keys.then(|| {
+                    FeatureLevelRequirement::new("an account's API key", HTTP_FEATURE_LEVEL)
+                })
+            }
+            DocumentKind::EventSink => {
+                let kinds = EventSinkBody::decode(body).ok()?.kinds;
+                let is_new = kinds.contains(&(EventKind::Unsubscribed as u32));
+                is_new.then(|| {
+                    FeatureLevelRequirement::new("the event `unsubscribed`", HTTP_FEATURE_LEVEL)
+                })
+            }
             DocumentKind::CaBundle => Some(FeatureLevelRequirement::new(
                 "caSecretName",
                 NEXT_HOP_SETTINGS_FEATURE_LEVEL,
@@ -70,7 +96,24 @@ impl FeatureLevelRequirement {
         ))
     }
 
+    /// Returns the feature level that an edge pool needs, or `None` if any version works.
+    pub fn for_edge_pool(spec: &EdgePoolSpec) -> Option<FeatureLevelRequirement> {
+        let mut listeners = spec.listeners.iter();
+        let listener = listeners.find(|one| one.protocol == ListenerProtocol::HTTP);
+        let field = listener.map(|_| "protocol: HTTP");
+        let field = field.or(spec.http.as_ref().map(|_| "http"))?;
+        Some(FeatureLevelRequirement::new(field, HTTP_FEATURE_LEVEL))
+    }
+
     pub(crate) fn for_domain(spec: &RelayDomainSpec) -> Option<FeatureLevelRequirement> {
+        if spec
+            .outbound
+            .as_ref()
+            .is_some_and(|from| from.record_subject)
+        {
+            let field = "outbound.recordSubject";
+            return Some(FeatureLevelRequirement::new(field, HTTP_FEATURE_LEVEL));
+        }
         let ca = spec.ca_secret_names().next().map(|_| "caSecretName");
         let outbound = spec.outbound.as_ref().and_then(|outbound| {
             let headers = outbound
@@ -129,6 +172,27 @@ pub fn pool_for_older_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
         {
             oauth.credential = OAuthCredential::default();
             auth.secret_name = NO_SUCH_SECRET.into();
+        }
+    }
+    spec
+}
+
+/// Returns a copy of the pool spec for nodes that do not meet
+/// [`FeatureLevelRequirement::for_edge_pool`] and would fail to start with the full spec.
+///
+/// Those nodes speak SMTP on every port of their pod. An HTTP listener therefore becomes one that
+/// requires a login; without an entry, the port would relay for permitted networks.
+pub fn edge_pool_for_older_nodes(spec: &EdgePoolSpec) -> EdgePoolSpec {
+    let mut spec = spec.clone();
+    spec.http = None;
+    for listener in &mut spec.listeners {
+        if listener.protocol == ListenerProtocol::HTTP {
+            listener.protocol = match listener.tls_mode() {
+                TlsMode::Implicit => ListenerProtocol::Submissions,
+                _ => ListenerProtocol::Submission,
+            };
+            listener.auth = Some(AuthUse::Required);
+            listener.clear_text_login_networks.clear();
         }
     }
     spec

@@ -2,6 +2,7 @@
 //!
 //! A certificate carries the URI `spiffe://<cluster>/<role>/<name>`. On Kubernetes the cluster is
 //! `<cluster>.<namespace>`. Every RPC checks the caller's identity through [`require_permission`].
+//! An edge node's certificate may also carry [`READ_ACCESS_URI`].
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -68,6 +69,16 @@ pub fn role_has_permission(role: Role, permission: RpcPermission) -> bool {
     }
 }
 
+/// A second URI in an edge node's certificate, which grants [`Identity::read_access`]. It is not a
+/// role, because older queue nodes refuse an unknown role but ignore a URI of another scheme.
+pub const READ_ACCESS_URI: &str = "urn:postroad:read-access";
+/// What [`Identity::read_access`] permits, on calls that are limited to one tenant.
+const READ_ACCESS_PERMISSIONS: [RpcPermission; 3] = [
+    RpcPermission::QueuedMail,
+    RpcPermission::History,
+    RpcPermission::Records,
+];
+
 /// A node's or user's identity, as proven by the SPIFFE URI in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Identity {
@@ -77,6 +88,9 @@ pub struct Identity {
     pub role: Role,
     /// The pool or node name. For queue nodes, the node ID in decimal.
     pub name: String,
+    /// The holder is an edge node that looks up and cancels messages and manages suppressions for
+    /// its HTTP clients.
+    pub read_access: bool,
 }
 
 /// Maximum length of a cluster or node name in bytes, the limit for a SPIFFE trust domain.
@@ -121,6 +135,7 @@ impl Identity {
             cluster: cluster.into(),
             role,
             name: name.into(),
+            read_access: false,
         })
     }
 
@@ -226,6 +241,20 @@ pub fn require_permission<T>(
     let Identity { role, .. } = peer.identity;
     if role_has_permission(role, permission) {
         return Ok(peer.identity.clone());
+    }
+    if role == Role::Edge
+        && READ_ACCESS_PERMISSIONS.contains(&permission)
+        && request_tenant_scope(request).is_some()
+    {
+        if peer.identity.read_access {
+            return Ok(peer.identity.clone());
+        }
+        return Err(Status::permission_denied(format!(
+            "the certificate of {} has no read access; set http.readAccess in its EdgePool and, \
+             without Kubernetes, restart the node with a certificate from `postroad pki issue \
+             --role edge --read-access`",
+            peer.identity
+        )));
     }
     let permitted_roles: Vec<&str> = Role::ALL
         .into_iter()
@@ -368,6 +397,36 @@ mod tests {
         for malformed in [&[""][..], &["a/b"], &["shop", "bank"]] {
             assert_eq!(scope(Role::Admin, malformed, RpcPermission::Records), None);
         }
+    }
+
+    #[test]
+    fn read_access_covers_three_services_and_one_tenant_per_call() {
+        use RpcPermission::*;
+        let is_allowed = |read_access, tenant: Option<&str>, permission| {
+            let mut request = Request::new(());
+            request.extensions_mut().insert(AuthenticatedPeer {
+                identity: Identity {
+                    read_access,
+                    ..Identity::new("mail", Role::Edge, "api").unwrap()
+                },
+                address: ([127, 0, 0, 1], 1).into(),
+            });
+            if let Some(tenant) = tenant {
+                let metadata = request.metadata_mut();
+                metadata.append(TENANT_HEADER, tenant.parse().unwrap());
+            }
+            require_permission(&request, permission).is_ok()
+        };
+        for permission in [QueuedMail, History, Records] {
+            assert!(is_allowed(true, Some("shop"), permission));
+            assert!(!is_allowed(true, None, permission));
+            assert!(!is_allowed(false, Some("shop"), permission));
+        }
+        for permission in [ReadContent, TenantResources, Admin, PutConfig, Fetch, Peer] {
+            assert!(!is_allowed(true, Some("shop"), permission));
+            assert!(!is_allowed(true, None, permission));
+        }
+        assert!(is_allowed(true, None, Append));
     }
 
     #[test]

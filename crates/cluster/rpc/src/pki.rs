@@ -17,7 +17,7 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{Identity, IdentityError, Role, validate_identity_name};
+use crate::identity::{Identity, IdentityError, READ_ACCESS_URI, Role, validate_identity_name};
 
 /// File name of the CA bundle, the only certificates a node trusts.
 pub const CA_CERTIFICATE_FILE: &str = "ca.crt";
@@ -97,6 +97,31 @@ pub enum ClusterNameError {
     Missing,
 }
 
+/// What a certificate allows its holder: a role, and for an edge node perhaps
+/// [`Identity::read_access`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant {
+    role: Role,
+    read_access: bool,
+}
+
+impl Grant {
+    /// An edge node that serves the HTTP API's reading routes.
+    pub const EDGE_WITH_READ_ACCESS: Grant = Grant {
+        role: Role::Edge,
+        read_access: true,
+    };
+}
+
+impl From<Role> for Grant {
+    fn from(role: Role) -> Grant {
+        Grant {
+            role,
+            read_access: false,
+        }
+    }
+}
+
 /// A certificate and its key, in PEM.
 #[derive(Clone)]
 pub struct CertificateAndKey {
@@ -160,13 +185,13 @@ pub fn sha256_first_48_bits(bytes: &[u8]) -> u64 {
 /// in `out`. `name` is the pool's or the node's name; for queue nodes the node id.
 pub fn issue_node_certificate(
     ca_dir: &Path,
-    role: Role,
+    grant: impl Into<Grant>,
     name: &str,
     out: &Path,
 ) -> Result<Identity, PkiError> {
     issue_with_validity(
         ca_dir,
-        role,
+        grant,
         name,
         out,
         SystemTime::now(),
@@ -178,7 +203,7 @@ pub fn issue_node_certificate(
 /// `ca.crt`, `tls.crt` and `tls.key` to `out`.
 pub(crate) fn issue_with_validity(
     ca_dir: &Path,
-    role: Role,
+    grant: impl Into<Grant>,
     name: &str,
     out: &Path,
     now: SystemTime,
@@ -197,7 +222,7 @@ pub(crate) fn issue_with_validity(
         out.join(NODE_CERTIFICATE_FILE),
         out.join(NODE_KEY_FILE),
     );
-    let (identity, node) = generate_leaf_with_identity(&ca, ca_dir, role, name, now, validity)?;
+    let (identity, node) = generate_leaf_with_identity(&ca, ca_dir, grant, name, now, validity)?;
     ensure_paths_do_not_exist(&[&cert_path, &key_path])?;
     // The output may be the CA's own directory. An identical `ca.crt` is not a conflict.
     let ca_file_matches = fs::read_to_string(&trust).is_ok_and(|found| found == ca.certificate);
@@ -217,12 +242,12 @@ pub(crate) fn issue_with_validity(
 /// writes it to disk.
 pub fn generate_leaf_certificate(
     ca: &CertificateAndKey,
-    role: Role,
+    grant: impl Into<Grant>,
     name: &str,
     now: SystemTime,
     validity: Duration,
 ) -> Result<CertificateAndKey, PkiError> {
-    generate_leaf_with_identity(ca, Path::new(""), role, name, now, validity).map(|(_, leaf)| leaf)
+    generate_leaf_with_identity(ca, Path::new(""), grant, name, now, validity).map(|(_, leaf)| leaf)
 }
 
 /// Generates a node certificate and key in memory, signed by `ca`, and returns them with the node's
@@ -230,7 +255,7 @@ pub fn generate_leaf_certificate(
 fn generate_leaf_with_identity(
     ca: &CertificateAndKey,
     ca_dir: &Path,
-    role: Role,
+    grant: impl Into<Grant>,
     name: &str,
     now: SystemTime,
     validity: Duration,
@@ -238,7 +263,11 @@ fn generate_leaf_with_identity(
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE_FILE), ca_dir.join(CA_KEY_FILE));
     let cluster = cluster_name_from_ca(&ca.certificate)
         .map_err(|error| invalid_ca_error(&ca_path, error.to_string()))?;
-    let identity = Identity::new(&cluster, role, name)?;
+    let Grant { role, read_access } = grant.into();
+    let identity = Identity {
+        read_access,
+        ..Identity::new(&cluster, role, name)?
+    };
     if role == Role::Queue && !name.parse::<u32>().is_ok_and(|node| node > 0) {
         return Err(PkiError::QueueName {
             name: name.to_owned(),
@@ -270,6 +299,10 @@ fn generate_leaf_with_identity(
         .distinguished_name
         .push(DnType::CommonName, format!("{role} {name}"));
     params.subject_alt_names = vec![SanType::URI(identity.spiffe_uri().try_into()?)];
+    if read_access {
+        let uri = SanType::URI(READ_ACCESS_URI.try_into()?);
+        params.subject_alt_names.push(uri);
+    }
     params.use_authority_key_identifier_extension = true;
     set_validity(&mut params, validity, now);
     let certificate = params.signed_by(&key, &issuer)?.pem();
@@ -378,6 +411,24 @@ mod tests {
         );
         assert_eq!(certificate_expiry_unix_secs(ca.key.as_bytes()), None);
         assert_eq!(certificate_expiry_unix_secs(b""), None);
+    }
+
+    #[test]
+    fn only_a_certificate_issued_with_read_access_has_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = dir.path().join("ca");
+        init_ca("mail", &ca).unwrap();
+        let grants = [
+            ("a", Role::Edge.into()),
+            ("b", Grant::EDGE_WITH_READ_ACCESS),
+        ];
+        let found = grants.map(|(name, grant)| {
+            let out = dir.path().join(name);
+            let issued = issue_node_certificate(&ca, grant, name, &out).unwrap();
+            assert_eq!(crate::NodeTls::load(&out).unwrap().identity(), issued);
+            (issued.role, issued.read_access)
+        });
+        assert_eq!(found, [(Role::Edge, false), (Role::Edge, true)]);
     }
 
     #[test]

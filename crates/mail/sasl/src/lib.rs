@@ -9,10 +9,12 @@
 //! server.rs    the server side of an exchange
 //! client.rs    the client side of an exchange
 //! token/       verifies JSON Web Tokens (RFC 7519)
+//! api_key.rs   API keys for the HTTP APIs, and their stored form
 //! ```
 //!
-//! **Invariant:** no part of a password or token appears in an error or in `Debug` output.
+//! **Invariant:** no part of a password, key or token appears in an error or in `Debug` output.
 
+pub mod api_key;
 pub mod client;
 pub mod line;
 mod scram;

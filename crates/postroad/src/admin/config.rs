@@ -42,6 +42,8 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         );
     }
     let client = connect(&settings.connection)?;
+    // Read the secrets first: an account's document shows its API keys only then.
+    let secrets = seal_secrets::seal_secrets(&client, &settings, &mut compiled).await?;
     let declared = compiled.documents.iter().chain(&compiled.pool_documents);
     let requirements = declared.filter_map(FeatureLevelRequirement::for_document);
     if let Some(highest) = requirements.max_by_key(|one| one.feature_level) {
@@ -49,7 +51,6 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         let known = view.check_nodes_support_field(&highest.field, highest.feature_level);
         known.map_err(Failure::failed)?;
     }
-    let secrets = seal_secrets::seal_secrets(&client, &settings, &mut compiled).await?;
     let all = compiled
         .documents
         .iter()

@@ -20,9 +20,19 @@ pub fn run(command: PkiCommand) -> Result<(), Failure> {
             role,
             node,
             name,
+            read_access,
             ca,
             out,
         } => {
+            let grant = match (role, read_access) {
+                (_, false) => role.into(),
+                (Role::Edge, true) => pki::Grant::EDGE_WITH_READ_ACCESS,
+                (_, true) => {
+                    return Err(Failure::usage(format!(
+                        "--read-access applies only to role edge; remove it for role {role}"
+                    )));
+                }
+            };
             let name = match (role, node, name) {
                 (Role::Queue, Some(node), _) => node.to_string(),
                 (Role::Queue, None, _) => {
@@ -47,7 +57,7 @@ pub fn run(command: PkiCommand) -> Result<(), Failure> {
                 (_, None, name) => name.unwrap_or_else(|| role.to_string()),
             };
             let identity =
-                pki::issue_node_certificate(&ca, role, &name, &out).map_err(Failure::failed)?;
+                pki::issue_node_certificate(&ca, grant, &name, &out).map_err(Failure::failed)?;
             println!("issued a certificate for {identity} in {}", out.display());
         }
     }

@@ -1,5 +1,5 @@
 //! Reads the `secrets/` directory for `apply`. DKIM keys and smart host passwords are sealed
-//! (encrypted) before upload. For account passwords, only verifiers are uploaded.
+//! (encrypted) before upload. Of accounts' passwords and API keys, only hashes are uploaded.
 
 use std::time::Duration;
 

@@ -119,8 +119,9 @@ fn render_smtp_settings(catalog: &Catalog) -> Markup {
         .edge_settings()
         .into_iter()
         .flat_map(|edge| &edge.listeners);
-    let listeners: Vec<&ListenerSettings> =
-        listeners.filter(|one| one.auth != AuthUse::Off).collect();
+    let listeners: Vec<&ListenerSettings> = listeners
+        .filter(|one| one.auth != AuthUse::Off && !one.is_http())
+        .collect();
     html! {
         dl.facts {
             dt { "Host" }

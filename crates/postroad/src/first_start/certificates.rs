@@ -35,6 +35,16 @@ struct CertificateHolder {
     dir: String,
 }
 
+impl CertificateHolder {
+    /// The edge always gets read access, because the same process holds all the mail anyway.
+    fn grant(&self) -> pki::Grant {
+        match self.role {
+            Role::Edge => pki::Grant::EDGE_WITH_READ_ACCESS,
+            role => role.into(),
+        }
+    }
+}
+
 fn certificate_holders(installation: &Installation) -> Vec<CertificateHolder> {
     let mut all: Vec<CertificateHolder> = [Role::Edge, Role::Delivery, Role::Admin]
         .map(|role| CertificateHolder {
@@ -62,8 +72,9 @@ pub fn create_all(data: &Path, installation: &Installation) -> Result<(), Failur
     }
     let ca = new.join("ca");
     pki::init_ca(&installation.cluster_id, &ca).map_err(Failure::failed)?;
-    for CertificateHolder { role, name, dir } in certificate_holders(installation) {
-        pki::issue_node_certificate(&ca, role, &name, &new.join(dir)).map_err(Failure::failed)?;
+    for holder in certificate_holders(installation) {
+        pki::issue_node_certificate(&ca, holder.grant(), &holder.name, &new.join(&holder.dir))
+            .map_err(Failure::failed)?;
     }
     fs::rename(&new, &target).map_err(|e| io_failure("create", &target, e))
 }
@@ -114,7 +125,7 @@ pub fn renew_if_needed(
         match certificate_state(&dir, now) {
             CertificateState::Good => {}
             // The old certificate is valid for months, so a failure must not prevent startup.
-            CertificateState::ExpiresSoon => {
+            CertificateState::Outdated => {
                 if let Err(failure) = reissue_certificate(data, &holder, &dir) {
                     tracing::warn!(%failure, dir = %dir.display(), "failed to renew a node certificate; will retry");
                 }
@@ -134,14 +145,19 @@ pub fn renew_if_needed(
 /// The state of a holder's certificate files.
 enum CertificateState {
     Good,
-    ExpiresSoon,
+    /// Usable, but it expires soon or lacks a right that this version grants.
+    Outdated,
     Unusable(String),
 }
 
 fn certificate_state(dir: &Path, now: SystemTime) -> CertificateState {
     // Loading reads all three files and checks that they match and are currently valid.
-    if let Err(error) = NodeTls::load(dir) {
-        return CertificateState::Unusable(error.to_string());
+    let identity = match NodeTls::load(dir) {
+        Ok(tls) => tls.identity(),
+        Err(error) => return CertificateState::Unusable(error.to_string()),
+    };
+    if identity.role == Role::Edge && !identity.read_access {
+        return CertificateState::Outdated;
     }
     // Use the expiry date rather than the file's age, because a copied directory looks new.
     let end = fs::read(dir.join(pki::NODE_CERTIFICATE_FILE))
@@ -151,7 +167,7 @@ fn certificate_state(dir: &Path, now: SystemTime) -> CertificateState {
         .map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds));
     match end {
         Some(end) if end > now + REMAINING_VALIDITY_MIN => CertificateState::Good,
-        _ => CertificateState::ExpiresSoon,
+        _ => CertificateState::Outdated,
     }
 }
 
@@ -164,7 +180,8 @@ fn reissue_certificate(data: &Path, holder: &CertificateHolder, dir: &Path) -> R
         fs::remove_dir_all(&new).map_err(|e| io_failure("remove", &new, e))?;
     }
     let (role, name) = (holder.role, &holder.name);
-    pki::issue_node_certificate(&data.join("pki/ca"), role, name, &new).map_err(Failure::failed)?;
+    pki::issue_node_certificate(&data.join("pki/ca"), holder.grant(), name, &new)
+        .map_err(Failure::failed)?;
     fs::create_dir_all(dir).map_err(|e| io_failure("create", dir, e))?;
     for file in [
         pki::CA_CERTIFICATE_FILE,
@@ -205,9 +222,14 @@ mod tests {
             certificate: of_ca(pki::CA_CERTIFICATE_FILE),
             key: of_ca(pki::CA_KEY_FILE),
         };
-        let old =
-            pki::generate_leaf_certificate(&ca, Role::Edge, "up", SystemTime::now(), DAY * 10)
-                .unwrap();
+        let old = pki::generate_leaf_certificate(
+            &ca,
+            pki::Grant::EDGE_WITH_READ_ACCESS,
+            "up",
+            SystemTime::now(),
+            DAY * 10,
+        )
+        .unwrap();
         fs::write(dir.join(pki::NODE_CERTIFICATE_FILE), &old.certificate).unwrap();
         fs::write(dir.join(pki::NODE_KEY_FILE), &old.key).unwrap();
         NodeTls::load(dir).unwrap();
@@ -245,6 +267,15 @@ mod tests {
         drop(open(data.path(), None).unwrap());
         assert_ne!(read_certificate(&edge), old);
         NodeTls::load(&edge).unwrap();
+    }
+
+    #[test]
+    fn startup_adds_read_access_to_an_older_edge_certificate() {
+        let (data, edge) = fresh_data_dir();
+        fs::remove_dir_all(&edge).unwrap();
+        pki::issue_node_certificate(&data.path().join("pki/ca"), Role::Edge, "up", &edge).unwrap();
+        drop(open(data.path(), None).unwrap());
+        assert!(NodeTls::load(&edge).unwrap().identity().read_access);
     }
 
     #[test]

@@ -121,6 +121,37 @@ fn password_files_become_verifiers_and_last_good_are_kept() {
 }
 
 #[test]
+fn api_key_files_are_rotated_and_deleting_the_last_revokes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let secret = dir.path().join(SECRETS_DIR_NAME).join("web");
+    fs::create_dir_all(&secret).unwrap();
+    let mut secrets = SecretReader::new(dir.path(), b"cluster");
+    let mut load = || {
+        let mut compiled =
+            resource::compile_dir(vec![("a.yaml".into(), SAMPLE_RESOURCES_YAML.into())]).unwrap();
+        let found = secrets.read(&mut compiled);
+        let account = compiled
+            .to_catalog()
+            .account("web@default")
+            .unwrap()
+            .clone();
+        assert!(account.verifiers.is_empty());
+        (account.api_keys.clone(), found.account_faults)
+    };
+    let tag = AccountTag::new("default", "web");
+    let [old, new] = [1, 2].map(|seed| ApiKey::generate(tag, [seed; sasl::api_key::RANDOM_BYTES]));
+    fs::write(secret.join("previousApiKey"), old.expose()).unwrap();
+    fs::write(secret.join("apiKey"), "invented").unwrap();
+    assert_eq!(load(), (vec![old.to_hash()], 1));
+    fs::write(secret.join("apiKey"), format!("{}\n", new.expose())).unwrap();
+    assert_eq!(load(), (vec![new.to_hash(), old.to_hash()], 0));
+    fs::remove_file(secret.join("previousApiKey")).unwrap();
+    assert_eq!(load(), (vec![new.to_hash()], 0));
+    fs::remove_file(secret.join("apiKey")).unwrap();
+    assert_eq!(load(), (Vec::new(), 1));
+}
+
+#[test]
 fn duplicate_user_name_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["web", "blog", "provider"] {

@@ -12,10 +12,12 @@ const LABEL_BYTES_MAX: usize = 63;
 /// `postroad account`.
 #[derive(Debug, Subcommand)]
 pub enum AccountCommand {
-    /// Create an SMTP account for an application and print its password once
+    /// Create an account for an application and print its password or API key once
     Add(AccountAdd),
     /// Add a new password to an account; the previous password stays valid until it is dropped
     Password(AccountPassword),
+    /// Add an API key to an account and print it once, or revoke one
+    Key(AccountKey),
     /// List the accounts in a configuration directory
     List(AccountList),
     /// Reject an account's logins until the account is resumed
@@ -60,6 +62,9 @@ pub struct AccountAdd {
     /// password
     #[arg(long)]
     pub password_stdin: bool,
+    /// Generate an API key for the HTTP APIs instead of a password
+    #[arg(long, conflicts_with = "password_stdin")]
+    pub api_key: bool,
     /// Relay address to show in the printed SMTP settings
     #[arg(
         long,
@@ -96,6 +101,30 @@ pub struct AccountPassword {
         value_name = "HOST:PORT"
     )]
     pub server: String,
+    /// Output format
+    #[arg(short, long, value_enum, default_value = "table")]
+    pub output: Output,
+}
+
+/// `postroad account key`.
+#[derive(Debug, Args)]
+pub struct AccountKey {
+    /// Account name; a key works only for the account and namespace that it was generated for
+    #[arg(value_name = "NAME", value_parser = parse_account_name)]
+    pub name: String,
+    /// Configuration directory that contains the account [default: only print a new key, for a
+    /// Kubernetes Secret]
+    #[arg(short = 'f', long = "files", value_name = "DIR")]
+    pub files: Option<PathBuf>,
+    /// Namespace of the account
+    #[arg(short, long, default_value = "default", value_name = "NAME", value_parser = parse_kubernetes_name)]
+    pub namespace: String,
+    /// Revoke the key with this fingerprint, as shown by `postroad account list`, without creating
+    /// a new one
+    #[arg(long, requires = "files", value_name = "FINGERPRINT")]
+    pub revoke: Option<String>,
+    #[command(flatten)]
+    pub wait: AccountWait,
     /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
@@ -150,6 +179,12 @@ pub struct Login {
     /// from a server on this machine
     #[arg(long, env = "POSTROAD_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
+}
+
+/// Validates the name of an existing account, which on Kubernetes may contain dots.
+fn parse_account_name(text: &str) -> Result<String, String> {
+    let labels = text.split('.').map(parse_kubernetes_name);
+    Ok(labels.collect::<Result<Vec<_>, _>>()?.join("."))
 }
 
 /// Validates a Kubernetes-style name, which becomes part of a file name.

@@ -341,6 +341,10 @@ pub enum PkiCommand {
         /// the role]
         #[arg(long)]
         name: Option<String>,
+        /// Let an edge node look up and cancel messages and manage suppressions for its HTTP
+        /// clients, as `http.readAccess` in its EdgePool requires
+        #[arg(long)]
+        read_access: bool,
         /// Directory that contains the CA
         #[arg(long, default_value = ".", value_name = "DIR")]
         ca: PathBuf,

@@ -36,7 +36,9 @@ mod tls;
 mod up;
 mod value;
 
-pub use account::{AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Login};
+pub use account::{
+    AccountAdd, AccountCommand, AccountKey, AccountList, AccountNamed, AccountPassword, Login,
+};
 pub use admin::{
     Action, Check, Connection, DomainRecords, List, MembersCommand, MembersList, MembersRemove,
     Output, PkiCommand, QueueCommand, Salvage, Send, Show, Status, Summary, Upgrade, UpgradeAction,

@@ -68,6 +68,48 @@ fn find_printed_setting<'a>(settings: &'a str, name: &str) -> &'a str {
 }
 
 #[test]
+fn api_keys_are_made_and_revoked_as_the_manual_says() {
+    let env = TestEnv::new(0);
+    let files = ResourceDir::new(&env);
+    let page = include_str!("../../../../docs/guides/api-keys.md");
+    let commands = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("postroad ")?.strip_suffix(" -f relay"));
+    let commands: Vec<&str> = commands.collect();
+    let [add, rotate, list, revoke] = commands[..] else {
+        panic!("{commands:?}");
+    };
+    let run = |command: &str| files.run_ok(&command.split(' ').collect::<Vec<_>>());
+    let printed = [run(add), run(rotate)];
+    let file = files.read("account-shop.yaml");
+    for name in ["API key ", "access key ID", "secret access key"] {
+        let [old, new] = printed
+            .each_ref()
+            .map(|text| find_printed_setting(text, name));
+        assert!(
+            old != new && !file.contains(old) && !file.contains(new),
+            "{file}"
+        );
+    }
+    let [old, new] = printed
+        .each_ref()
+        .map(|text| find_printed_setting(text, "fingerprint"));
+    let listed = || {
+        let table = run(list);
+        [old, new].map(|fingerprint| table.contains(fingerprint))
+    };
+    assert_eq!(listed(), [true, true]);
+    run(&revoke.replace("FINGERPRINT", old));
+    assert_eq!(listed(), [false, true]);
+    let again = files.run_postroad(&["account", "key", "shop", "--revoke", old]);
+    assert_eq!(again.status.code(), Some(1));
+    run(&revoke.replace("FINGERPRINT", new));
+    assert_eq!(listed(), [false, false]);
+    let password = run("account password shop");
+    assert!(!password.contains("previous password"), "{password}");
+}
+
+#[test]
 fn an_account_is_made_changed_and_removed_in_its_file() {
     let env = TestEnv::new(9);
     let files = ResourceDir::new(&env);

@@ -253,6 +253,9 @@ pub struct OutboundBody {
     /// Header fields to sign in addition to the usual ones.
     #[prost(string, repeated, tag = "9")]
     pub sign_headers: Vec<String>,
+    /// The history keeps the subject of the domain's mail.
+    #[prost(bool, tag = "10")]
+    pub record_subject: bool,
 }
 
 impl OutboundBody {
@@ -390,6 +393,9 @@ pub struct AccountBody {
     /// The ServiceAccount, of the same namespace, that logs in with its tokens; empty: none.
     #[prost(string, tag = "8")]
     pub service_account: String,
+    /// API keys in their stored form, never the keys themselves.
+    #[prost(string, repeated, tag = "9")]
+    pub api_keys: Vec<String>,
 }
 
 /// The issuer of ServiceAccount tokens.

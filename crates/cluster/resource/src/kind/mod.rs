@@ -48,9 +48,9 @@ pub use edge_pool::filters::{
     BlockListAction, BlockListSpec, MilterFailure, MilterMail, MilterSpec,
 };
 pub use edge_pool::{
-    AuthUse, ClientAddress, EdgeLimits, EdgePoolSpec, EdgePoolStatus, IpFamilyPolicy, Listener,
-    ListenerProtocol, ListenerStatus, ListenerTls, ProxyProtocol, Service, ServiceType, TlsMode,
-    TrafficPolicy,
+    AuthUse, ClientAddress, EdgeLimits, EdgePoolSpec, EdgePoolStatus, HttpSpec, IpFamilyPolicy,
+    Listener, ListenerProtocol, ListenerStatus, ListenerTls, ProxyProtocol, Service, ServiceType,
+    TlsMode, TrafficPolicy,
 };
 #[cfg(feature = "kube")]
 pub use event_sink::EventSink;

@@ -87,7 +87,8 @@ pub(crate) const UNIQUE_CONTAINER_PORTS: CelRule = CelRule {
 
 pub(crate) const SAME_STARTTLS_MODE: CelRule = CelRule {
     rule: "!has(self.listeners) || self.listeners.all(a, a.protocol == 'Submissions' \
-        || self.listeners.all(b, b.protocol == 'Submissions' || (has(a.tls) \
+        || a.protocol == 'HTTP' || self.listeners.all(b, b.protocol == 'Submissions' \
+        || b.protocol == 'HTTP' || (has(a.tls) \
         && has(a.tls.mode) ? a.tls.mode : 'Optional') == (has(b.tls) \
         && has(b.tls.mode) ? b.tls.mode : 'Optional')))",
     message: "all STARTTLS listeners of a pool must have the same tls.mode; use one mode, or create \
@@ -122,10 +123,21 @@ pub(crate) const UNIQUE_MILTER_NAMES: CelRule = CelRule {
 };
 
 pub(crate) const IMPLICIT_TLS_IFF_SUBMISSIONS: CelRule = CelRule {
-    rule: "!has(self.tls) || !has(self.tls.mode) \
+    rule: "self.protocol == 'HTTP' || !has(self.tls) || !has(self.tls.mode) \
         || (self.tls.mode == 'Implicit') == (self.protocol == 'Submissions')",
     message: "tls.mode must be Implicit for protocol Submissions, and Implicit is not allowed for \
-         other protocols",
+         protocols SMTP and Submission",
+};
+
+pub(crate) const HTTP_TLS_MODE: CelRule = CelRule {
+    rule: "self.protocol != 'HTTP' || !has(self.tls) || !has(self.tls.mode) \
+        || self.tls.mode == 'Implicit' || self.tls.mode == 'Disabled'",
+    message: "HTTP has no STARTTLS; set tls.mode to Implicit for HTTPS, or to Disabled for plain HTTP",
+};
+
+pub(crate) const HTTP_REQUIRES_AUTH: CelRule = CelRule {
+    rule: "self.protocol != 'HTTP' || !has(self.auth) || self.auth == 'Required'",
+    message: "an HTTP listener always requires an API key or token; remove `auth`",
 };
 
 pub(crate) const CONTAINER_PORT_REQUIRED: CelRule = CelRule {
@@ -329,13 +341,15 @@ pub(crate) const MECHANISM_MATCHES_CREDENTIAL: CelRule = CelRule {
 };
 
 // CEL rule that requires a SubmissionAccount to set exactly one of `secretName`,
-// `serviceAccountName` and `verifiers`.
+// `serviceAccountName` and `verifiers`. An account with `apiKeyHashes` may set none.
 
 pub(crate) const ONE_CREDENTIAL_SOURCE: CelRule = CelRule {
     rule: "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) \
-        && self.verifiers.size() > 0].exists_one(one, one)",
-    message: "exactly one of secretName (the Secret with the password), serviceAccountName and \
-         verifiers must be set",
+        && self.verifiers.size() > 0].exists_one(one, one) || has(self.apiKeyHashes) \
+        && !has(self.secretName) && !has(self.serviceAccountName) \
+        && (!has(self.verifiers) || self.verifiers.size() == 0)",
+    message: "exactly one of secretName (the Secret with the password or API key), \
+         serviceAccountName and verifiers must be set, unless the account has only apiKeyHashes",
 };
 
 pub(crate) const SENDERS_REQUIRED: CelRule = CelRule {
@@ -347,4 +361,10 @@ pub(crate) const VERIFIER_FORMAT: CelRule = CelRule {
     rule: "self.all(v, v.startsWith('SCRAM-SHA-256$'))",
     message: "each verifier must be a password hash starting with SCRAM-SHA-256$, not the password \
          itself; generate one with `postroad account`",
+};
+
+pub(crate) const API_KEY_HASH_FORMAT: CelRule = CelRule {
+    rule: "self.all(h, h.startsWith('API-KEY-1$'))",
+    message: "each entry must be a hash starting with API-KEY-1$, not the API key itself; generate \
+         one with `postroad account key`",
 };

@@ -237,6 +237,7 @@ fn account_has_no_verifiers_until_password_file_is_read() {
     let secret = AccountSecret {
         username: Some("shop-mailer".into()),
         verifiers: vec![ScramVerifier::from_password("pencil", [7; 16])],
+        api_keys: Vec::new(),
     };
     let named = ResourceId {
         namespace: &file.namespace,

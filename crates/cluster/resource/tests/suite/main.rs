@@ -4,6 +4,7 @@ mod accounts;
 mod ca_bundles;
 mod definitions;
 mod filters;
+mod http;
 mod lists;
 mod load;
 mod logins;

@@ -30,10 +30,35 @@ pub(crate) type Channel = InterceptedService<transport::Channel, MetadataInterce
 pub(crate) struct QueueNodeLink {
     pub(super) address: String,
     pub(super) channel: Channel,
+    /// The parts of `channel`, for calls that need more metadata on the same connection.
+    parts: (transport::Channel, MetadataInterceptor),
     pub(super) in_process_node: Option<(InProcessNodeRegistry, Role)>,
 }
 
 impl QueueNodeLink {
+    /// Creates a link that connects on its first call.
+    pub(super) fn new(
+        address: &str,
+        transport: &QueueTransport,
+        in_process_node: Option<(InProcessNodeRegistry, Role)>,
+    ) -> Result<QueueNodeLink, ChannelError> {
+        let parts = transport.create_channel(address)?;
+        Ok(QueueNodeLink {
+            address: address.to_owned(),
+            channel: Channel::new(parts.0.clone(), parts.1.clone()),
+            parts,
+            in_process_node,
+        })
+    }
+
+    /// Returns the channel, with its calls limited to `tenant` if there is one.
+    pub(super) fn channel_for(&self, tenant: Option<&AsciiMetadataValue>) -> Channel {
+        let (channel, mut headers) = self.parts.clone();
+        let header = tenant.map(|tenant| (crate::identity::TENANT_HEADER, tenant.clone()));
+        headers.fixed.extend(header);
+        Channel::new(channel, headers)
+    }
+
     /// Returns the queue node and this client's role, if the node runs in this process.
     pub(super) fn in_process_node(&self) -> Option<(Arc<dyn InProcessQueueNode>, Role)> {
         let (nodes, role) = self.in_process_node.as_ref()?;
@@ -41,7 +66,7 @@ impl QueueNodeLink {
     }
 }
 
-/// The metadata that is added to every call. Direct calls have none.
+/// The metadata that is added to every call. Direct calls have at most a tenant.
 #[derive(Clone, Default)]
 pub(crate) struct MetadataInterceptor {
     fixed: Vec<(&'static str, AsciiMetadataValue)>,
@@ -187,7 +212,10 @@ fn bearer_header_value(token: &str) -> Result<AsciiMetadataValue, InvalidHeader>
     Ok(value)
 }
 
-fn parse_header_value(what: &'static str, text: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
+pub(super) fn parse_header_value(
+    what: &'static str,
+    text: &str,
+) -> Result<AsciiMetadataValue, InvalidHeader> {
     let value = text.parse().ok().filter(|_| text.is_ascii());
     value.ok_or(InvalidHeader { what })
 }
@@ -199,12 +227,15 @@ pub(super) enum QueueTransport {
 
 impl QueueTransport {
     /// Creates a channel that connects on its first call.
-    pub(super) fn create_channel(&self, address: &str) -> Result<Channel, ChannelError> {
+    fn create_channel(
+        &self,
+        address: &str,
+    ) -> Result<(transport::Channel, MetadataInterceptor), ChannelError> {
         match self {
             QueueTransport::Direct(tls) => {
                 let connector = QueueTlsConnector::new(tls.clone());
                 let channel = grpc_endpoint(address)?.connect_with_connector_lazy(connector);
-                Ok(Channel::new(channel, MetadataInterceptor::default()))
+                Ok((channel, MetadataInterceptor::default()))
             }
             QueueTransport::Gateway(gateway) => {
                 let GatewayConnection {
@@ -216,7 +247,7 @@ impl QueueTransport {
                 headers
                     .fixed
                     .push((GatewayConnection::TARGET_NODE_HEADER, node));
-                Ok(Channel::new(channel, headers))
+                Ok((channel, headers))
             }
         }
     }

@@ -16,7 +16,7 @@ use rustls_pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use util::clock::format_seconds;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::identity::{Identity, Role};
+use crate::identity::{Identity, READ_ACCESS_URI, Role};
 
 /// Why a certificate was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +102,11 @@ pub(crate) fn certificate_identity(cert: &CertificateDer<'_>) -> Result<Identity
         .filter(|uri| uri.starts_with("spiffe://"));
     match (uris.next(), uris.next()) {
         (Some(uri), None) => {
-            Identity::parse(uri).map_err(|error| VerifyError::NoIdentity(error.to_string()))
+            let mut identity =
+                Identity::parse(uri).map_err(|error| VerifyError::NoIdentity(error.to_string()))?;
+            identity.read_access = identity.role == Role::Edge
+                && parsed.valid_uri_names().any(|uri| uri == READ_ACCESS_URI);
+            Ok(identity)
         }
         (None, _) => Err(VerifyError::NoIdentity(
             "missing URI spiffe://<cluster>/<role>/<name>".into(),

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use sasl::Secret;
 use serde_json::{Value, json};
 
+use super::Handout;
 use crate::admin::table::sanitize_for_terminal;
 
 /// The default port if the server is given without one (RFC 6409).
@@ -28,9 +29,10 @@ impl ClientSettings<'_> {
         let (host, port) = parts.unwrap_or((self.server, SUBMISSION_PORT));
         (host.trim_matches(['[', ']']), port)
     }
+}
 
-    /// Formats the settings as text.
-    pub fn to_text(&self) -> String {
+impl Handout for ClientSettings<'_> {
+    fn to_text(&self) -> String {
         let (host, port) = self.host_and_port();
         let senders: Vec<String> = self.senders.iter().map(|one| sender(one)).collect();
         let password = match self.password {
@@ -55,8 +57,7 @@ impl ClientSettings<'_> {
         text
     }
 
-    /// Returns the settings as JSON.
-    pub fn to_json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let (host, port) = self.host_and_port();
         json!({ "host": host, "port": port.parse::<u16>().ok(), "encryption": "STARTTLS",
                 "username": self.username, "password": self.password.map(Secret::expose),

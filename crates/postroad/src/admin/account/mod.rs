@@ -1,12 +1,14 @@
 //! `postroad account`: manages the accounts that applications log in with, in a resource directory.
 //!
 //! ```text
+//! api_key.rs          generates and revokes API keys
 //! client_settings.rs  formats the SMTP settings for an application
-//! yaml_edit.rs             generates and edits an account's YAML
+//! yaml_edit.rs        generates and edits an account's YAML
 //! directory.rs        reads and writes the files
 //! rollout.rs          checks whether running nodes have applied a change
 //! ```
 
+mod api_key;
 mod client_settings;
 mod directory;
 mod rollout;
@@ -27,15 +29,22 @@ use crate::first_start;
 use crate::settings::{
     AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
 };
+pub(super) use api_key::{api_key_fingerprints, describe_api_keys};
 use client_settings::ClientSettings;
 use directory::AccountFileDirectory;
 use rollout::RolloutStatus;
-use yaml_edit::NewAccount;
+use yaml_edit::{Credential, NewAccount};
 
 /// The namespace that is omitted from account file names.
 const DEFAULT_NAMESPACE: &str = "default";
 /// The default listen address of `postroad up`.
 const DEFAULT_UP_ADDRESS: &str = "127.0.0.1:2525";
+
+/// What an application needs to log in. It is printed once, because only a hash is stored.
+trait Handout {
+    fn to_text(&self) -> String;
+    fn to_json(&self) -> Value;
+}
 
 /// Runs a `postroad account` subcommand.
 ///
@@ -45,6 +54,7 @@ pub async fn run(command: AccountCommand) -> Result<(), Failure> {
     match command {
         AccountCommand::Add(settings) => add_account(&settings).await,
         AccountCommand::Password(settings) => change_password(&settings).await,
+        AccountCommand::Key(settings) => api_key::run(&settings).await,
         AccountCommand::List(settings) => list_accounts(&settings),
         AccountCommand::Suspend(account) => set_suspended(&account, true).await,
         AccountCommand::Resume(account) => set_suspended(&account, false).await,
@@ -67,15 +77,13 @@ fn read_or_generate_password(from_stdin: bool) -> Result<(Secret, bool), Failure
 
 async fn add_account(settings: &AccountAdd) -> Result<(), Failure> {
     let (namespace, name) = (&settings.namespace, &settings.name);
+    if settings.api_key {
+        let key = api_key::generate(namespace, name);
+        let hash = key.to_hash().to_string();
+        return create_account(settings, Credential::ApiKeyHash(&hash), &key).await;
+    }
     let (password, is_new) = read_or_generate_password(settings.password_stdin)?;
     let verifier = ScramVerifier::from_password(password.expose(), rand::random()).to_string();
-    let account = NewAccount {
-        namespace,
-        name,
-        username: settings.username.as_deref(),
-        senders: &settings.sender,
-        verifier: &verifier,
-    };
     let username = settings.username.clone();
     let client_settings = ClientSettings {
         server: &settings.server,
@@ -83,17 +91,33 @@ async fn add_account(settings: &AccountAdd) -> Result<(), Failure> {
         password: is_new.then_some(&password),
         senders: &settings.sender,
     };
+    create_account(settings, Credential::Verifier(&verifier), &client_settings).await
+}
+
+async fn create_account(
+    settings: &AccountAdd,
+    credential: Credential<'_>,
+    handout: &impl Handout,
+) -> Result<(), Failure> {
+    let (namespace, name) = (&settings.namespace, &settings.name);
+    let account = NewAccount {
+        namespace,
+        name,
+        username: settings.username.as_deref(),
+        senders: &settings.sender,
+        credential,
+    };
     let Some(dir) = &settings.files else {
-        validate_account(settings, &verifier)?;
+        validate_account(settings)?;
         match settings.output {
             Output::Json => {
-                let mut all = client_settings.to_json();
+                let mut all = handout.to_json();
                 all["resource"] = account.to_json();
                 print_json(&all);
             }
             Output::Table => {
                 print!("{}", account.to_yaml());
-                eprint!("{}", client_settings.to_text());
+                eprint!("{}", handout.to_text());
             }
         }
         return Ok(());
@@ -101,7 +125,7 @@ async fn add_account(settings: &AccountAdd) -> Result<(), Failure> {
     let directory = AccountFileDirectory::lock(dir)?;
     if directory.account(&account_key(namespace, name)).is_ok() {
         return Err(Failure::Failed(format!(
-            "account {name} already exists in namespace {namespace}; to add a new password, use `postroad account password`"
+            "account {name} already exists in namespace {namespace}; to add a new password, use `postroad account password`, or `postroad account key` for an API key"
         )));
     }
     let file = match namespace.as_str() {
@@ -112,7 +136,7 @@ async fn add_account(settings: &AccountAdd) -> Result<(), Failure> {
     let file = directory.add_file(&file, &account.to_yaml())?;
     drop(directory);
     let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;
-    print_result(settings.output, &rollout, &file, name, &client_settings);
+    print_result(settings.output, &rollout, &file, name, handout);
     eprintln!("\n{}", self_signed_certificate_warning(&settings.data));
     rollout.into_result()
 }
@@ -150,7 +174,7 @@ pub(super) fn build_initial_account(name: &str, domain: &str) -> InitialAccount 
         name,
         username: None,
         senders: &senders,
-        verifier: &verifier,
+        credential: Credential::Verifier(&verifier),
     };
     let client_settings = ClientSettings {
         server: DEFAULT_UP_ADDRESS,
@@ -167,11 +191,11 @@ pub(super) fn build_initial_account(name: &str, domain: &str) -> InitialAccount 
 }
 
 /// Validates the account as nodes would. Otherwise errors would only appear when the resource is
-/// used.
-fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure> {
+/// used. Its credential is generated, so it is left out.
+fn validate_account(settings: &AccountAdd) -> Result<(), Failure> {
     let spec = SubmissionAccountSpec {
         username: settings.username.clone(),
-        verifiers: vec![verifier.into()],
+        api_key_hashes: Some(Vec::new()),
         senders: settings.sender.clone(),
         ..SubmissionAccountSpec::default()
     };
@@ -188,19 +212,19 @@ fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure
     })
 }
 
-/// Prints the file, the rollout status and the application's SMTP settings. The password is printed
+/// Prints the file, the rollout status and the application's settings. The credential is printed
 /// even if the change is not in effect, because it is not stored anywhere.
 fn print_result(
     output: Output,
     rollout: &RolloutStatus<'_>,
     file: &Path,
     name: &str,
-    client_settings: &ClientSettings<'_>,
+    handout: &impl Handout,
 ) {
     let file = file.display();
     match output {
         Output::Json => {
-            let mut all = client_settings.to_json();
+            let mut all = handout.to_json();
             all["file"] = file.to_string().into();
             all["in_effect"] = rollout.is_confirmed().into();
             print_json(&all);
@@ -208,7 +232,7 @@ fn print_result(
         Output::Table => {
             let account = format!("{file}: account {name} is");
             rollout.print(&format!("{account} in effect"), &format!("{account} saved"));
-            println!("\n{}", client_settings.to_text().trim_end());
+            println!("\n{}", handout.to_text().trim_end());
         }
     }
 }
@@ -262,7 +286,7 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
         senders: &before.senders,
     };
     print_result(settings.output, &rollout, &file, name, &client_settings);
-    if settings.output == Output::Table {
+    if settings.output == Output::Table && !before.verifiers.is_empty() {
         println!(
             "The previous password still works. When all applications use the new password, run: {drop_previous_command}"
         );
@@ -308,7 +332,8 @@ fn list_accounts(settings: &AccountList) -> Result<(), Failure> {
     if settings.output == Output::Json {
         let all: Vec<Value> = directory.accounts().map(|(key, body)| {
             json!({ "namespace": &*key.namespace, "name": &*key.name, "username": body.username,
-                    "senders": body.senders, "suspended": body.suspended, "passwords": body.verifiers.len() })
+                    "senders": body.senders, "suspended": body.suspended, "passwords": body.verifiers.len(),
+                    "api_keys": api_key_fingerprints(&body) })
         }).collect();
         print_json(&json!({ "accounts": all }));
         return Ok(());
@@ -332,7 +357,7 @@ fn account_table_row(key: &DocumentKey, body: &AccountBody) -> Vec<String> {
         format!("{}/{}", key.namespace, key.name),
         sanitize_for_terminal(&body.username),
         sanitize_for_terminal(&body.senders.join(", ")),
-        state.into(),
+        format!("{state}{}", describe_api_keys(&api_key_fingerprints(body))),
     ]
 }
 

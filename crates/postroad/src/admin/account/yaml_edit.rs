@@ -3,13 +3,32 @@
 
 use serde_json::{Value, json};
 
+const API_KEY_HASHES_FIELD: &str = "apiKeyHashes";
+
 /// A new account as a resource.
 pub struct NewAccount<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
     pub username: Option<&'a str>,
     pub senders: &'a [String],
-    pub verifier: &'a str,
+    pub credential: Credential<'a>,
+}
+
+/// The stored form of a new account's credential.
+#[derive(Clone, Copy)]
+pub enum Credential<'a> {
+    Verifier(&'a str),
+    ApiKeyHash(&'a str),
+}
+
+impl<'a> Credential<'a> {
+    /// Returns the field of the spec that lists the credential, and the entry.
+    fn field_and_entry(self) -> (&'static str, &'a str) {
+        match self {
+            Credential::Verifier(text) => ("verifiers", text),
+            Credential::ApiKeyHash(text) => (API_KEY_HASHES_FIELD, text),
+        }
+    }
 }
 
 impl NewAccount<'_> {
@@ -24,22 +43,26 @@ impl NewAccount<'_> {
             Some(username) => format!("  username: {}\n", json!(username)),
             None => String::new(),
         };
+        let note = match self.credential {
+            Credential::Verifier(_) => "The password cannot be recovered from its verifier.",
+            Credential::ApiKeyHash(_) => "The API key cannot be recovered from its hash.",
+        };
+        let (field, entry) = self.credential.field_and_entry();
         format!(
-            "# Created by `postroad account add`. The password cannot be recovered from its \
-             verifier.\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: \
+            "# Created by `postroad account add`. \
+             {note}\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: \
              {{name: {}, namespace: {}}}\nspec:\n{username}  senders: [{}]\n  state: Active\n  \
-             verifiers:\n    - {}\n",
+             {field}:\n    - {entry}\n",
             json!(self.name),
             json!(self.namespace),
             senders.join(", "),
-            self.verifier
         )
     }
 
     /// Returns the resource as JSON.
     pub fn to_json(&self) -> Value {
-        let mut spec =
-            json!({ "senders": self.senders, "state": "Active", "verifiers": [self.verifier] });
+        let (field, entry) = self.credential.field_and_entry();
+        let mut spec = json!({ "senders": self.senders, "state": "Active", field: [entry] });
         if let Some(username) = self.username {
             spec["username"] = username.into();
         }
@@ -55,6 +78,13 @@ pub type YamlEdit<'a> = dyn Fn(&str) -> Option<String> + 'a;
 /// of the `previous` verifiers.
 pub fn with_verifier(text: &str, previous: &[String], new: &str) -> Option<String> {
     match previous {
+        [] => {
+            let (before, after) = text.split_once("\nspec:\n")?;
+            let indent = indent(after.lines().next()?);
+            Some(format!(
+                "{before}\nspec:\n{indent}verifiers:\n{indent}  - {new}\n{after}"
+            ))
+        }
         [only] => {
             let line = text
                 .split_inclusive('\n')
@@ -77,10 +107,58 @@ pub fn without_verifier(text: &str, removed: &str) -> Option<String> {
     Some(text.replacen(line, "", 1))
 }
 
+/// Inserts `hash` first in `apiKeyHashes`, adding the field if it is missing.
+pub fn with_api_key_hash(text: &str, hash: &str) -> Option<String> {
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    let field = match api_key_hashes_line(&lines) {
+        Some(field) => field,
+        None => {
+            let field = lines.iter().position(|line| line.trim_end() == "spec:")? + 1;
+            let line = format!("{}{API_KEY_HASHES_FIELD}:", indent(lines.get(field)?));
+            lines.insert(field, line);
+            field
+        }
+    };
+    lines[field] = lines[field].replacen(" []", "", 1);
+    let entry_indent = match first_list_entry(&lines[field + 1..]) {
+        Some(entry) => indent(entry).to_owned(),
+        None => format!("{}  ", indent(&lines[field])),
+    };
+    lines.insert(field + 1, format!("{entry_indent}- {hash}"));
+    Some(lines.join("\n") + "\n")
+}
+
+/// Removes the line that contains `hash`. If it was the last entry, leaves an empty list, which
+/// keeps an account without other credentials valid.
+pub fn without_api_key_hash(text: &str, hash: &str) -> Option<String> {
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    lines.remove(lines.iter().position(|line| line.contains(hash))?);
+    let field = api_key_hashes_line(&lines)?;
+    if first_list_entry(&lines[field + 1..]).is_none() {
+        lines[field] = lines[field].replacen(':', ": []", 1);
+    }
+    Some(lines.join("\n") + "\n")
+}
+
+fn api_key_hashes_line(lines: &[String]) -> Option<usize> {
+    let mut lines = lines.iter();
+    lines.position(|line| line.trim_start().starts_with(API_KEY_HASHES_FIELD))
+}
+
+/// Returns the first line that is neither blank nor a comment, if it is a list entry.
+fn first_list_entry(lines: &[String]) -> Option<&String> {
+    let is_content = |line: &&String| !line.trim().is_empty() && !line.trim().starts_with('#');
+    let first = lines.iter().find(is_content)?;
+    first.trim_start().starts_with("- ").then_some(first)
+}
+
+fn indent(line: &str) -> &str {
+    &line[..line.len() - line.trim_start().len()]
+}
+
 /// Sets the `state` field, adding it if missing.
 pub fn with_state(text: &str, state: &str) -> Option<String> {
     let lines = || text.split_inclusive('\n');
-    let indent = |line: &str| line[..line.len() - line.trim_start().len()].to_owned();
     if let Some(line) = lines().find(|line| line.trim_start().starts_with("state:")) {
         let comment = line.split_once(" #").map(|(_, comment)| comment.trim_end());
         let comment = comment.map_or(String::new(), |comment| format!(" #{comment}"));
@@ -118,6 +196,29 @@ mod tests {
         let one = without_verifier(&three, "V2").unwrap();
         assert_eq!(one, FILE.replace("V1", "V3"));
         assert_eq!(with_verifier(FILE, &owned(&["V9"]), "V2"), None);
+        let first = with_verifier("kind: K\nspec:\n  state: Active\n", &[], "V1").unwrap();
+        assert_eq!(
+            first,
+            "kind: K\nspec:\n  verifiers:\n    - V1\n  state: Active\n"
+        );
+    }
+
+    #[test]
+    fn api_key_hashes_are_added_and_removed_down_to_an_empty_list() {
+        let with_list =
+            |list: &str| FILE.replace("spec:\n", &format!("spec:\n  apiKeyHashes:{list}"));
+        let one = with_api_key_hash(FILE, "K1").unwrap();
+        assert_eq!(one, with_list("\n    - K1\n"));
+        let two = with_api_key_hash(&with_list("\n  - K1 # CI\n"), "K2").unwrap();
+        assert_eq!(two, with_list("\n  - K2\n  - K1 # CI\n"));
+        assert_eq!(
+            without_api_key_hash(&two, "K2").unwrap(),
+            with_list("\n  - K1 # CI\n")
+        );
+        let none = without_api_key_hash(&one, "K1").unwrap();
+        assert_eq!(none, with_list(" []\n"));
+        assert_eq!(with_api_key_hash(&none, "K1").unwrap(), one);
+        assert_eq!(without_api_key_hash(&with_list(" [K1, K2]\n"), "K1"), None);
     }
 
     #[test]

@@ -4,11 +4,13 @@ use prost::Message;
 use resource::document::DomainBody;
 use resource::{
     Account, AuthUse, Catalog, CompiledResources, DocumentKind, ListenerSettings, OAuthCredential,
-    Route, SmartHost,
+    Route, SmartHost, TlsMode,
 };
+use sasl::api_key::ApiKeyHash;
 use serde_json::{Value, json};
 
 use super::summary::{UNDECLARED_DOMAIN, describe_target};
+use crate::admin::account::describe_api_keys;
 
 /// Returns the sender domains that have their own smart hosts, each with a description of those
 /// hosts.
@@ -71,16 +73,28 @@ fn allowed_senders(account: &Account) -> Vec<String> {
     account.sender_patterns().map(ToString::to_string).collect()
 }
 
+fn api_key_fingerprints(account: &Account) -> Vec<String> {
+    account
+        .api_keys
+        .iter()
+        .map(ApiKeyHash::fingerprint)
+        .collect()
+}
+
 /// Describes an account as text.
 pub fn describe_account(account: &Account) -> String {
     let senders = allowed_senders(account).join(", ");
-    let caveat = match (account.suspended, account.verifiers.is_empty()) {
+    let caveat = match (
+        account.suspended,
+        account.verifiers.is_empty() && account.api_keys.is_empty(),
+    ) {
         (true, _) => "; the account is suspended",
         (_, true) => "; the account has no password yet",
         _ => "",
     };
+    let keys = describe_api_keys(&api_key_fingerprints(account));
     format!(
-        "{} may log in and send as {senders} (tenant {}, class {}){caveat}",
+        "{} may log in and send as {senders} (tenant {}, class {}{keys}){caveat}",
         account.username, account.tenant, account.class
     )
 }
@@ -89,6 +103,7 @@ pub fn describe_account(account: &Account) -> String {
 pub fn account_json(account: &Account) -> Value {
     json!({ "username": &*account.username, "tenant": &*account.tenant, "class": &*account.class,
             "senders": allowed_senders(account), "suspended": account.suspended, "passwords": account.verifiers.len(),
+            "api_keys": api_key_fingerprints(account),
             "networks": account.networks.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "messages_per_hour": account.messages_per_hour, "recipients_per_hour": account.recipients_per_hour })
 }
@@ -96,6 +111,8 @@ pub fn account_json(account: &Account) -> Value {
 /// Describes a listener as text.
 pub fn describe_listener(listener: &ListenerSettings) -> String {
     let logins = match listener.auth {
+        _ if listener.is_http() && listener.tls == TlsMode::Implicit => "API requests by HTTPS",
+        _ if listener.is_http() => "API requests by HTTP without TLS",
         AuthUse::Off => "no logins",
         AuthUse::Optional => "logins",
         AuthUse::Required => "only authenticated clients",
@@ -106,6 +123,6 @@ pub fn describe_listener(listener: &ListenerSettings) -> String {
 /// Describes a listener as JSON.
 pub fn listener_json(listener: &ListenerSettings) -> Value {
     json!({ "name": &*listener.name, "port": listener.declared_port, "submission": listener.submission,
-            "auth": listener.auth,
+            "protocol": listener.protocol, "auth": listener.auth,
             "clear_networks": listener.cleartext_login_networks.iter().map(ToString::to_string).collect::<Vec<_>>() })
 }

@@ -80,6 +80,8 @@ fn edge_pool_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
             "client_address": edge.client_address,
             "listeners": edge.listeners.iter().map(logins::listener_json).collect::<Vec<_>>(),
             "proxy_networks": edge.proxies.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "http": { "read_access": edge.http.read_access,
+                      "trusted_proxies": edge.http.trusted_proxies.iter().map(ToString::to_string).collect::<Vec<_>>() },
             "disabled_extensions": edge.disabled_extensions, "authentication_id": edge.authentication_id.as_deref(),
             "milters": edge.milters.iter().map(filters::milter_json).collect::<Vec<_>>(),
             "block_lists": edge.block_lists.iter().map(filters::block_list_json).collect::<Vec<_>>(),
@@ -308,6 +310,14 @@ fn describe_edge_pool(edge: &EdgeSettings, hostname: Option<&str>) -> String {
     if !edge.proxies.is_empty() {
         let proxies: Vec<String> = edge.proxies.iter().map(ToString::to_string).collect();
         parts.push(format!("trusted proxies: {}", proxies.join(", ")));
+    }
+    if !edge.http.trusted_proxies.is_empty() {
+        let proxies = edge.http.trusted_proxies.iter().map(ToString::to_string);
+        let proxies = proxies.collect::<Vec<_>>().join(", ");
+        parts.push(format!("trusted HTTP proxies: {proxies}"));
+    }
+    if edge.http.read_access {
+        parts.push("HTTP clients may look up and cancel messages and manage suppressions".into());
     }
     if !edge.disabled_extensions.is_empty() {
         let names = edge

@@ -13,6 +13,7 @@ use resource::{
 };
 use serde_json::{Value, json};
 
+use crate::admin::account;
 use crate::admin::check::{restrictions, sinks};
 
 /// The (tenant, domain) pairs that have signing keys in the queue. A RelayDomain's signing settings
@@ -156,11 +157,12 @@ format!(", via {}", smart_hosts.join(" or "))
         ));
         let return_path = Some(&outbound.return_path_domain).filter(|summarize_domain| !summarize_domain.is_empty());
         summary.extend(return_path.map(|summarize_domain| format!("return path domain {summarize_domain}")));
+        summary.extend(outbound.record_subject.then(|| "subjects are recorded".into()));
         let signing = outbound.signing();
         json!({ "class": outbound.class, "networks": outbound.networks, "sign": signing.sign,
                 "defer_unsigned": signing.defer_unsigned, "has_key": has_key, "smart_hosts": smart_hosts,
                 "limits": hourly_limits_json(outbound.limits.as_ref()), "return_path_domain": return_path,
-                "sign_headers": outbound.sign_headers })
+                "sign_headers": outbound.sign_headers, "record_subject": outbound.record_subject })
     });
     json!({ "says": summary.join("; "),
             "body": { "domain": body.domain, "tenant": body.tenant, "inbound": inbound, "outbound": outbound,
@@ -226,20 +228,26 @@ fn hourly_limits_json(body: Option<&HourlyLimitsBody>) -> Value {
     json!({ "messages_per_hour": nonzero(body.messages_per_hour), "recipients_per_hour": nonzero(body.recipients_per_hour) })
 }
 
-/// Describes an account. Password verifiers are never shown.
+/// Describes an account. Password verifiers and API key hashes are never shown.
 fn summarize_account(body: AccountBody) -> Value {
-    let caveat = match (body.suspended, body.verifiers.is_empty()) {
+    let api_keys = account::api_key_fingerprints(&body);
+    let caveat = match (
+        body.suspended,
+        body.verifiers.is_empty() && api_keys.is_empty(),
+    ) {
         (true, _) => ", suspended",
         (_, true) => ", no password yet",
         _ => "",
     };
     let summary = format!(
-        "{} may send as {}{caveat}",
+        "{} may send as {}{}{caveat}",
         body.username,
-        body.senders.join(", ")
+        body.senders.join(", "),
+        account::describe_api_keys(&api_keys)
     );
     json!({ "says": summary, "body": {
         "username": body.username, "senders": body.senders, "class": body.class, "networks": body.networks,
+        "api_keys": api_keys,
         "suspended": body.suspended, "passwords": body.verifiers.len(), "limits": hourly_limits_json(body.limits.as_ref()) } })
 }
 

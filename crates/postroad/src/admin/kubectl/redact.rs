@@ -7,8 +7,9 @@ const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 const ADDRESS: &str = "(address)";
 /// Fields whose text is hidden whatever it looks like: addresses may lack a domain, people type
 /// passwords as user names, and a webhook's URL may hold a token.
-const PRIVATE_FIELDS: [&str; 6] = [
+const PRIVATE_FIELDS: [&str; 7] = [
     "verifiers",
+    "apiKeyHashes",
     "username",
     "senders",
     "recipients",

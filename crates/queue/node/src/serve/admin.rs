@@ -229,6 +229,13 @@ impl Admin for GrpcServices {
         &self,
         request: Request<v1::ActRequest>,
     ) -> Result<Response<v1::ActResponse>, Status> {
+        let caller = require_permission(&request, RpcPermission::QueuedMail)?;
+        // Releasing would let an edge node send mail that a filter or a person has held.
+        if caller.role == Role::Edge && request.get_ref().action() != v1::AdminAction::Drop {
+            return Err(Status::permission_denied(
+                "an edge node may only cancel queued mail; use an administrator's certificate",
+            ));
+        }
         self.authorize_and_query_shard(request, ShardRequest::Act)
             .await
     }

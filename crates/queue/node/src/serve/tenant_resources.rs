@@ -48,6 +48,7 @@ fn redacted_body_for_tenant(document: &Document, tenant: &str) -> Option<Bytes> 
         DocumentKind::SubmissionAccount => {
             let mut account = AccountBody::decode(&document.body[..]).ok()?;
             account.verifiers.clear();
+            account.api_keys.clear();
             Some(account.encode_to_vec().into())
         }
         // Hide these bodies: a DKIM key document contains the encrypted private key, and a webhook
@@ -91,6 +92,7 @@ mod tests {
         let account = AccountBody {
             username: "web@shop".into(),
             verifiers: vec!["secret".into()],
+            api_keys: vec!["secret".into()],
             ..AccountBody::default()
         };
         let keys = [
@@ -110,7 +112,7 @@ mod tests {
         assert!(found[0].body.is_empty() && found[1].body.is_empty());
         let shown = AccountBody::decode(&found[2].body[..]).unwrap();
         assert_eq!(shown.username, "web@shop");
-        assert!(shown.verifiers.is_empty());
+        assert!(shown.verifiers.is_empty() && shown.api_keys.is_empty());
         assert_eq!(
             tenant_resources_page(&all, "shop", keys[3]).resources,
             &found[2..]

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::drain::ACCEPT_SECONDS_MAX;
-use crate::edge_settings::{EdgeSettings, ListenerSettings};
+use crate::edge_settings::{EdgeSettings, HttpSettings, ListenerSettings};
 use crate::encode::{FieldError, FieldErrorCollector};
 use crate::filters;
 use crate::hostname::parse_hostname;
-use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol};
+use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol, TlsMode};
 use crate::validate::{
     check_bounds, parse_bounded_quantity, parse_domain, parse_mail_address, parse_private_network,
     parse_proxy_network,
@@ -72,6 +72,12 @@ pub fn validate_edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<Field
         let text = "`ProxyProtocol` requires proxyProtocol.trustedNetworks; set it to the networks of your proxies";
         check.add_error("spec.clientAddress", text);
     }
+    let forwarders = spec.http.as_ref();
+    let forwarders = forwarders.map_or(&[][..], |http| &http.trusted_proxies);
+    let field = "spec.http.trustedProxies";
+    let forwarders = check.parse_each(field, PROXY_NETWORKS_MAX, forwarders, |text| {
+        parse_proxy_network(text)
+    });
     let hostname = parse_hostname(spec.hostname.as_deref().unwrap_or_default());
     check.ok_or_record("spec.hostname", hostname);
     let issuers: Vec<_> = spec
@@ -98,6 +104,10 @@ pub fn validate_edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<Field
             disabled_extensions: spec.disabled_extensions.clone(),
             client_address: spec.effective_client_address(),
             proxies: proxies.into_iter().collect(),
+            http: HttpSettings {
+                trusted_proxies: forwarders.into_iter().collect(),
+                read_access: spec.has_read_access(),
+            },
             listeners,
             authentication_id: id?.map(Into::into),
             milters,
@@ -113,6 +123,16 @@ fn validate_listener(
     field: &str,
     spec: &Listener,
 ) -> ListenerSettings {
+    if spec.protocol == ListenerProtocol::HTTP {
+        if matches!(spec.tls_mode(), TlsMode::Optional | TlsMode::Required) {
+            let text = "HTTP has no STARTTLS; use Implicit for HTTPS, or Disabled for plain HTTP";
+            check.add_error(format!("{field}.tls.mode"), text);
+        }
+        if spec.auth() != AuthUse::Required {
+            let text = "an HTTP listener always requires an API key or token; remove this field";
+            check.add_error(format!("{field}.auth"), text);
+        }
+    }
     let networks = &spec.clear_text_login_networks;
     let field = format!("{field}.clearTextLoginNetworks");
     let clear_networks = check.parse_each(&field, CLEARTEXT_LOGIN_NETWORKS_MAX, networks, |text| {
@@ -128,6 +148,7 @@ fn validate_listener(
         name: spec.name.as_str().into(),
         port: spec.container_port(),
         declared_port: spec.port,
+        protocol: spec.protocol,
         submission: spec.protocol != ListenerProtocol::SMTP,
         tls: spec.tls_mode(),
         auth,

@@ -30,7 +30,7 @@ use filters::{BlockListSpec, MilterSpec};
         derive = "PartialEq",
         shortname = "ep",
         category = "postroad",
-        doc = "The edge nodes of a RelayCluster, which accept mail over SMTP.",
+        doc = "The edge nodes of a RelayCluster, which accept mail over SMTP and HTTP.",
         scale(
             spec_replicas_path = ".spec.replicas",
             status_replicas_path = ".status.replicas",
@@ -90,6 +90,9 @@ pub struct EdgePoolSpec {
     /// Trusted proxies that send PROXY protocol headers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_protocol: Option<ProxyProtocol>,
+    /// Settings of the listeners with protocol HTTP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http: Option<HttpSpec>,
     /// Name in the banner, in EHLO's answer and in trace headers. Absent: the RelayCluster's
     /// `hostname`, and without one `<pool>-edge.<namespace>.svc`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -145,6 +148,11 @@ pub struct EdgePoolSpec {
 }
 
 impl EdgePoolSpec {
+    /// Returns true if the pool's nodes need the right to read tenants' mail history.
+    pub fn has_read_access(&self) -> bool {
+        self.http.as_ref().is_some_and(|http| http.read_access)
+    }
+
     /// Returns true if the Service preserves client source addresses.
     pub fn source_address_is_reliable(&self) -> bool {
         self.service.type_ == ServiceType::ClusterIP
@@ -189,6 +197,7 @@ impl Default for EdgePoolSpec {
             service: Service::default(),
             client_address: None,
             proxy_protocol: None,
+            http: None,
             hostname: None,
             postmaster: None,
             greeting_pause_seconds: 0,
@@ -237,6 +246,25 @@ pub struct ProxyProtocol {
     pub trusted_networks: Vec<String>,
 }
 
+/// Settings of a pool's HTTP listeners.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase", default)]
+pub struct HttpSpec {
+    /// Networks of the reverse proxies whose X-Forwarded-For and X-Forwarded-Proto header fields
+    /// are believed, in CIDR notation; /0 is not allowed.
+    #[cfg_attr(
+        feature = "kube",
+        schemars(schema_with = "crate::schema::networks::<64>")
+    )]
+    pub trusted_proxies: Vec<String>,
+    /// Lets clients look up and cancel their tenant's messages and manage its suppression list.
+    /// The nodes' certificate then carries the right to do so for any tenant, so prefer a pool that
+    /// the internet cannot reach. Without Kubernetes, issue that certificate with
+    /// `postroad pki issue --role edge --read-access`.
+    pub read_access: bool,
+}
+
 /// A port that mail is accepted on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
@@ -244,6 +272,8 @@ pub struct ProxyProtocol {
     derive(schemars::JsonSchema),
     schemars(extend("x-kubernetes-validations" = [
         rules::IMPLICIT_TLS_IFF_SUBMISSIONS,
+        rules::HTTP_TLS_MODE,
+        rules::HTTP_REQUIRES_AUTH,
         rules::CONTAINER_PORT_REQUIRED,
         rules::ADMIN_PORT_RESERVED,
     ]))
@@ -268,11 +298,11 @@ pub struct Listener {
     /// TLS on this port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<ListenerTls>,
-    /// Whether clients log in. Absent: `Off` for SMTP, else `Optional`.
+    /// Whether clients log in. Absent: `Off` for SMTP, `Required` for HTTP, else `Optional`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<AuthUse>,
-    /// Networks of legacy devices that may log in without TLS, as CIDR. Their passwords are exposed
-    /// on the network, so only private networks are allowed.
+    /// Networks of clients that may log in without TLS, as CIDR. Their passwords and API keys are
+    /// exposed on the network, so only private networks are allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -307,7 +337,7 @@ impl Listener {
     /// Returns the configured TLS mode, or the protocol's default.
     pub fn tls_mode(&self) -> TlsMode {
         let usual = match self.protocol {
-            ListenerProtocol::Submissions => TlsMode::Implicit,
+            ListenerProtocol::Submissions | ListenerProtocol::HTTP => TlsMode::Implicit,
             ListenerProtocol::SMTP | ListenerProtocol::Submission => TlsMode::Optional,
         };
         self.tls.as_ref().and_then(|tls| tls.mode).unwrap_or(usual)
@@ -318,14 +348,16 @@ impl Listener {
         let usual = match self.protocol {
             ListenerProtocol::SMTP => AuthUse::Off,
             ListenerProtocol::Submission | ListenerProtocol::Submissions => AuthUse::Optional,
+            ListenerProtocol::HTTP => AuthUse::Required,
         };
         self.auth.unwrap_or(usual)
     }
 }
 
 /// Whether clients authenticate (SMTP AUTH) on this listener. Defaults to `Off` for the SMTP
-/// protocol. For the other protocols, the default is `Optional` outside Kubernetes and `Required`
-/// on Kubernetes, except in pools created before this field existed.
+/// protocol, and is always `Required` for HTTP. For the other protocols, the default is `Optional`
+/// outside Kubernetes and `Required` on Kubernetes, except in pools created before this field
+/// existed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum AuthUse {
@@ -349,6 +381,8 @@ pub enum ListenerProtocol {
     Submission,
     /// Mail submission from clients, with implicit TLS (RFC 8314).
     Submissions,
+    /// The HTTP APIs for sending mail. HTTPS, unless `tls.mode` is `Disabled`.
+    HTTP,
 }
 
 /// TLS settings of the listener.
@@ -356,7 +390,8 @@ pub enum ListenerProtocol {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListenerTls {
-    /// TLS mode. Defaults to `Implicit` for the Submissions protocol and `Optional` otherwise.
+    /// TLS mode. Defaults to `Implicit` for the protocols Submissions and HTTP, and to `Optional`
+    /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<TlsMode>,
     /// Names of Secrets of type kubernetes.io/tls. The certificate is selected by SNI, and the

@@ -133,6 +133,7 @@ pub fn encode_relay_domain(
             limits: encode_hourly_limits(&outbound.limits),
             return_path_domain: return_path.unwrap_or_default(),
             sign_headers: outbound.dkim.sign_headers.clone(),
+            record_subject: outbound.record_subject,
         }
     });
     let document = domain.map(|domain| {

@@ -292,6 +292,11 @@ pub struct OutboundSpec {
     /// complaints are recorded as events. If unset, the envelope sender is not changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub return_path: Option<ReturnPathSpec>,
+    /// Keeps the subject of mail from this domain in the history, where `trace`, the console and
+    /// webhooks show it. Off by default, because subjects can contain login codes and personal
+    /// data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub record_subject: bool,
 }
 
 /// Return path that receives asynchronous bounces and complaints.
@@ -314,6 +319,7 @@ impl Default for OutboundSpec {
             smart_hosts: Vec::new(),
             dkim: DkimSpec::default(),
             return_path: None,
+            record_subject: false,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Validates a SubmissionAccount and encodes it for edge nodes.
 
 use sasl::ScramVerifier;
+use sasl::api_key::{AccountTag, ApiKeyError, ApiKeyHash};
 
 use crate::account::normalize_username;
 use crate::addresses::AddressPattern;
@@ -14,6 +15,9 @@ use crate::validate::{parse_dns_label, parse_secret_name, parse_trusted_network}
 const USERNAME_BYTES_MAX: usize = 254;
 /// Maximum verifiers per account: the current password, and the next or previous one.
 const PASSWORD_VERIFIERS_MAX: usize = 2;
+/// Maximum entries in `apiKeyHashes`: four deployments of an application can each rotate a key.
+/// Every request is compared with all of its account's keys.
+pub const API_KEY_HASHES_MAX: usize = 8;
 /// Maximum sender domains and addresses per account.
 const SENDERS_PER_ACCOUNT_MAX: usize = 64;
 /// Maximum networks per account.
@@ -27,6 +31,13 @@ pub struct AccountSecret {
     /// Verifiers of `password` and, if present, `previousPassword`. Empty while the Secret is
     /// missing, which blocks logins.
     pub verifiers: Vec<ScramVerifier>,
+    /// Hashes of the keys in the entries [`AccountSecret::API_KEY_ENTRIES`].
+    pub api_keys: Vec<ApiKeyHash>,
+}
+
+impl AccountSecret {
+    /// The entries of a Secret that hold API keys: the current one, and the one being replaced.
+    pub const API_KEY_ENTRIES: [&str; 2] = ["apiKey", "previousApiKey"];
 }
 
 /// Returns an account's username: from the spec, else the Secret, else `name@namespace`.
@@ -59,7 +70,15 @@ pub fn encode_submission_account(
         &spec.verifiers,
         |text| parse_password_verifier(text),
     );
+    let tag = AccountTag::new(resource_id.namespace, resource_id.name);
+    let mut api_keys = check.parse_each(
+        "spec.apiKeyHashes",
+        API_KEY_HASHES_MAX,
+        spec.api_key_hashes.as_deref().unwrap_or_default(),
+        |text| parse_api_key_hash(text, tag),
+    );
     if let Some(name) = &spec.secret_name {
+        api_keys.extend(secret.api_keys.iter().cloned());
         check.ok_or_record("spec.secretName", parse_secret_name(name));
     }
     let credential_sources = [
@@ -72,6 +91,8 @@ pub fn encode_submission_account(
         .filter(|(_, is_written)| *is_written);
     let credential_sources: Vec<&str> = credential_sources.map(|(field, _)| *field).collect();
     match credential_sources[..] {
+        // An empty list counts, so that an account's last key can be revoked.
+        [] if spec.api_key_hashes.is_some() => {}
         [] => {
             let text = "missing credentials, so the account cannot log in; generate a password and its verifier with `postroad account`";
             check.add_error("spec.verifiers", text);
@@ -113,6 +134,7 @@ pub fn encode_submission_account(
         let body = AccountBody {
             username,
             verifiers: verifiers.iter().map(ToString::to_string).collect(),
+            api_keys: api_keys.iter().map(ToString::to_string).collect(),
             senders: senders.iter().map(ToString::to_string).collect(),
             class: class.unwrap_or_default(),
             networks: networks.iter().map(ToString::to_string).collect(),
@@ -152,6 +174,19 @@ fn parse_password_verifier(text: &str) -> Result<ScramVerifier, AccountFieldErro
         sasl::VerifierParseError::Malformed => AccountFieldError::NotAVerifier,
         error => AccountFieldError::Verifier(error),
     })
+}
+
+/// Parses a stored API key, which must belong to `account`.
+pub(crate) fn parse_api_key_hash(
+    text: &str,
+    account: AccountTag,
+) -> Result<ApiKeyHash, ApiKeyError> {
+    let hash: ApiKeyHash = text.parse()?;
+    if hash.account() == account {
+        Ok(hash)
+    } else {
+        Err(ApiKeyError::OtherAccount)
+    }
 }
 
 fn parse_username(text: &str) -> Result<String, AccountFieldError> {

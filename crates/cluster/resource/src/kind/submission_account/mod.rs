@@ -1,4 +1,4 @@
-//! SubmissionAccount: a name and a password that an application sends mail with.
+//! SubmissionAccount: the credentials that an application sends mail with.
 
 pub(crate) mod encode;
 
@@ -22,7 +22,7 @@ use crate::kind::rules;
         derive = "PartialEq",
         shortname = "sacc",
         category = "postroad",
-        doc = "The username and password that an application uses to log in to a RelayCluster, and the sender addresses that it may use.",
+        doc = "The password, API keys or ServiceAccount that an application uses to log in to a RelayCluster, and the sender addresses that it may use.",
         printcolumn(name = "Username", type_ = "string", json_path = ".status.username"),
         printcolumn(name = "Senders", type_ = "string", json_path = ".spec.senders"),
         printcolumn(name = "State", type_ = "string", json_path = ".spec.state"),
@@ -62,9 +62,10 @@ pub struct SubmissionAccountSpec {
         schemars(length(min = 1, max = 254), regex(pattern = "^[^ \\t\\r\\n]+$"))
     )]
     pub username: Option<String>,
-    /// The Secret, in the same namespace, with `password` and optionally `username` and
-    /// `previousPassword`, which stays valid while applications switch. Without Kubernetes: the
-    /// directory `secrets/<secretName>` beside the resources, with files of these names.
+    /// The Secret, in the same namespace, with `password`, `apiKey` or both, and optionally
+    /// `username`. `previousPassword` and `previousApiKey` stay valid while applications switch.
+    /// Without Kubernetes: the directory `secrets/<secretName>` beside the resources, with files of
+    /// these names.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::secret_name"))]
     pub secret_name: Option<String>,
@@ -77,6 +78,15 @@ pub struct SubmissionAccountSpec {
         schemars(extend("x-kubernetes-validations" = [rules::VERIFIER_FORMAT]))
     )]
     pub verifiers: Vec<String>,
+    /// Hashes of API keys for the HTTP APIs, from `postroad account key`. They are valid in
+    /// addition to the account's other credentials. A hash does not contain the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(length(max = encode::API_KEY_HASHES_MAX), inner(length(min = 1, max = 256))),
+        schemars(extend("x-kubernetes-validations" = [rules::API_KEY_HASH_FORMAT]))
+    )]
+    pub api_key_hashes: Option<Vec<String>>,
     /// The ServiceAccount, of the same namespace, whose pods log in with their tokens for the
     /// audience `postroad`: there is no password then. Understood on Kubernetes only. A
     /// ServiceAccount has one account.

@@ -52,8 +52,8 @@ impl HistoryClient {
             Ok(node) => node,
             Err(error) => return Err(HistoryCallError::Unavailable(address, error.to_string())),
         };
-        let stub =
-            Stub::new(node.link.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let stub = Stub::new(node.link.channel_for(self.client.tenant.as_ref()))
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let status = match tokio::time::timeout(timeout, call(stub)).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => status,
