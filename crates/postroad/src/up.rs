@@ -35,6 +35,8 @@ pub struct RunningRelay {
     pub stages: Vec<Vec<Role>>,
     /// The bound SMTP listen addresses.
     pub addresses: Vec<SocketAddr>,
+    /// The HTTP API of each edge.
+    pub http_apis: Vec<edge::HttpApi>,
     /// The queue clients of the edge and the delivery node.
     pub clients: [QueueClient; 2],
     /// The open data directory, which stays locked while this value lives.
@@ -134,6 +136,7 @@ pub async fn start_roles(
     }
     wait_for_leader(&queues).await;
     config.auth = AuthUse::Optional;
+    config.always_read_access = true;
     config.tls_ca = settings.resolver.tls_ca.clone();
     role::set_client_addresses(&settings.clients, &mut config);
     config.log_addresses = settings.logs.log_addresses;
@@ -153,11 +156,13 @@ pub async fn start_roles(
         None => role::build_resolver(&settings.resolver.name_servers, &at_edge.catalog)?,
     };
     config.resolver = resolver.clone();
-    let (mut edges, mut addresses) = (Vec::new(), Vec::new());
+    let (mut edges, mut addresses, mut http_apis) = (Vec::new(), Vec::new(), Vec::new());
     for config in (overrides.edges)(config) {
-        let (edge, bound) = role::start_edge_role(config, queue.clone(), at_edge.catalog.clone())?;
+        let (edge, bound, http_api) =
+            role::start_edge_role(config, queue.clone(), at_edge.catalog.clone())?;
         edges.push(edge);
         addresses.extend(bound);
+        http_apis.push(http_api);
     }
     let edge_queue = queue;
     let mut config = delivery::DeliveryNodeConfig::new("up", hostname, data_dir.delivery_dir());
@@ -186,6 +191,7 @@ pub async fn start_roles(
     Ok(RunningRelay {
         stages,
         addresses,
+        http_apis,
         clients: [edge_queue, queue],
         data_dir,
         admin_address: admin,

@@ -25,6 +25,8 @@ mod dev;
 #[path = "up/escaped.rs"]
 mod escaped;
 mod history;
+#[path = "up/http_api.rs"]
+mod http_api;
 #[path = "up/init.rs"]
 mod init;
 #[path = "up/looped.rs"]

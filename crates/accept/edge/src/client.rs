@@ -72,7 +72,7 @@ impl PeerInfo {
     }
 
     /// Returns true if the address is not a trusted proxy's.
-    fn has_real_client_address(&self) -> bool {
+    pub fn has_real_client_address(&self) -> bool {
         matches!(
             self.origin,
             PeerAddressOrigin::Connection | PeerAddressOrigin::Header

@@ -31,6 +31,10 @@ pub const CALL_FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// earlier, at RCPT.
 pub const MAIL_AUTH_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a node holds messages with send options while the queue's storage format is too old for
+/// them. A new cluster switches to the current format about two seconds after it is created.
+const STORAGE_FORMAT_WAIT: Duration = Duration::from_secs(10);
+
 /// STARTTLS (RFC 3207) policy for plaintext listeners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StartTlsPolicy {
@@ -68,6 +72,9 @@ pub struct Config {
     /// Accepts every user name and password, also without TLS. Such a login grants nothing: the
     /// client's network decides what it may send. Only `postroad dev` sets this.
     pub accept_any_login: bool,
+    /// Serves the HTTP routes that read or change stored data even if no EdgePool sets
+    /// `http.readAccess`. For an edge in the queue's own process, whose certificate has the right.
+    pub always_read_access: bool,
     /// The node runs in a pod, so it listens on the EdgePool's container ports instead of its
     /// declared ports.
     pub is_pod: bool,
@@ -99,6 +106,9 @@ pub struct Config {
     pub verify_timeout: Duration,
     /// Buffered content is flushed to the queue after this long without a full chunk.
     pub chunk_flush_delay: Duration,
+    /// How long messages with send options wait for a storage format that can keep them. Only tests
+    /// change it.
+    pub storage_format_wait: Duration,
 }
 
 impl Config {
@@ -118,6 +128,7 @@ impl Config {
             starttls: StartTlsPolicy::WithCertificates,
             auth: AuthUse::Off,
             accept_any_login: false,
+            always_read_access: false,
             is_pod: false,
             client_address: None,
             proxies: None,
@@ -131,6 +142,7 @@ impl Config {
             tls_ca: None,
             verify_timeout: MAIL_AUTH_LOOKUP_TIMEOUT,
             chunk_flush_delay: Duration::from_secs(120),
+            storage_format_wait: STORAGE_FORMAT_WAIT,
         }
     }
 }

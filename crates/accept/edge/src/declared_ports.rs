@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
+use crate::http::HttpState;
 use crate::listen::{self, Listener};
 use crate::node::EdgeNodeState;
 
@@ -24,6 +25,7 @@ type AddressAndImplicitTls = (SocketAddr, bool);
 /// `fixed` are never changed.
 pub(crate) async fn reconcile_listeners(
     node: Arc<EdgeNodeState>,
+    http: Arc<HttpState>,
     fixed: Vec<SocketAddr>,
     accepting: TaskTracker,
     sessions: TaskTracker,
@@ -48,7 +50,7 @@ pub(crate) async fn reconcile_listeners(
         for (address, implicit) in wanted {
             match rpc::listen::bind(address).and_then(TcpListener::from_std) {
                 Ok(socket) => {
-                    let listener = Listener::new(socket, implicit);
+                    let listener = Listener::new(socket, implicit, http.clone());
                     let accept = listen::accept_loop(node.clone(), listener, sessions.clone());
                     open.insert((address, implicit), accepting.spawn(accept));
                     tracing::info!(%address, "opened a listener configured in the EdgePool");

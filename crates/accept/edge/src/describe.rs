@@ -17,6 +17,7 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
             "outcome",
             "`queued` if the message was stored in the queue, otherwise the reason why it was \
              not: `author` (From address not allowed), `limit` (hourly limit), `dmarc`, `milter`, \
+              `options` (send options), `duplicate`, `key_conflict`, \
               `discarded` (by a milter), `memory` (none free), `full` (queue disks), \
               `unreachable` (queue), `unknown` (no answer from the queue), `stale` (clocks \
               differ), `upload_gone` (upload timed out), or an internal error: `conflict`, \
@@ -24,7 +25,7 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         )],
         "Messages received in full from clients, by outcome. `queued`: accepted with a 250 reply. `full`: \
          the queue had no space. `unreachable`: the queue could not be reached. `author`: the \
-         account may not send as an address in the From or Sender header. `limit`: mail with the null sender exceeded a limit of its tenant. `dmarc`: rejected by the DMARC policy of the From domain. `milter`: rejected or deferred by a milter, or because a milter failed. `discarded`: accepted with a 250 reply, but discarded by a milter. `memory`: not enough memory to buffer the message for a milter, or to buffer its header section. `unknown`: the queue did not respond, and the connection was closed without a reply.",
+         account may not send as an address in the From or Sender header. `limit`: mail with the null sender exceeded a limit of its tenant. `options`: a tag, metadata entry, idempotency key or send time is invalid or cannot be stored yet. `duplicate`: answered with the ID of an earlier message that had the same idempotency key. `key_conflict`: the idempotency key was used for a different request. `dmarc`: rejected by the DMARC policy of the From domain. `milter`: rejected or deferred by a milter, or because a milter failed. `discarded`: accepted with a 250 reply, but discarded by a milter. `memory`: not enough memory to buffer the message for a milter, or to buffer its header section. `unknown`: the queue did not respond, and the connection was closed without a reply.",
     ),
     (
         "postroad_block_list_lookups_total",
@@ -43,17 +44,28 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         "`Authentication-Results` headers removed from incoming mail because they claimed to come from this relay.",
     ),
     (
+        "postroad_http_requests_total",
+        &[
+            (
+                "api",
+                "the request's format: native, ses_v1, ses_v2, resend or sendgrid",
+            ),
+            ("status", "HTTP status code"),
+        ],
+        "Requests to the HTTP API. Their messages are counted in `postroad_accepted_messages_total`.",
+    ),
+    (
         "postroad_logins_total",
         &[(
             "outcome",
-            "`accepted`, or the reason for the failure: `unknown_username`, `wrong_password`, `wrong_token`, `suspended`, `wrong_network`, `unavailable`",
+            "`accepted`, or the reason for the failure: `unknown_username`, `wrong_password`, `wrong_token`, `wrong_key`, `suspended`, `wrong_network`, `unavailable`",
         )],
-        "SMTP login attempts. Each failed attempt is logged.",
+        "SMTP login attempts, and HTTP requests with a key or token. Each failed attempt is logged.",
     ),
     (
         "postroad_memory_waits_total",
         &[],
-        "Number of times an SMTP session had to wait because the edge node reached its memory \
+        "Number of times an SMTP session or HTTP request had to wait because the edge node reached its memory \
          limit for buffered mail.",
     ),
     (
@@ -85,18 +97,22 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_refused_sessions_total",
         &[("limit", "`total`, `source`")],
-        "SMTP sessions rejected because the connection limit of the edge node or the limit per client address was reached.",
+        "SMTP sessions and HTTP connections rejected because the connection limit of the edge node or the limit per client address was reached.",
     ),
-    ("postroad_sessions_total", &[], "SMTP sessions started."),
+    (
+        "postroad_sessions_total",
+        &[],
+        "SMTP sessions and HTTP connections started.",
+    ),
     (
         "postroad_tls_handshakes_failed_total",
         &[],
-        "TLS handshakes with SMTP clients that failed or timed out.",
+        "TLS handshakes with SMTP and HTTP clients that failed or timed out.",
     ),
     (
         "postroad_tls_sessions_total",
         &[("version", "`TLSv1.2`, `TLSv1.3`")],
-        "SMTP sessions that used TLS.",
+        "SMTP sessions and HTTP connections that used TLS.",
     ),
     (
         "postroad_verification_results_total",
@@ -135,7 +151,11 @@ pub const GAUGES: &[MetricNameLabelsHelp] = &[
         &[],
         "TLS certificates that failed to load; see the log for the cause. The previous version of each stays in use.",
     ),
-    ("postroad_open_sessions", &[], "Open SMTP sessions."),
+    (
+        "postroad_open_sessions",
+        &[],
+        "Open SMTP sessions and HTTP connections.",
+    ),
 ];
 
 /// Histogram descriptions.

@@ -1,4 +1,4 @@
-//! The edge node: accepts mail over SMTP and appends it to the queue.
+//! The edge node: accepts mail over SMTP and HTTP, and appends it to the queue.
 //!
 //! An edge node holds no state that outlives a connection. It replies 250 only when a majority of
 //! queue replicas has the message on disk, or when a milter discarded it. If the outcome of an
@@ -11,11 +11,13 @@
 //! listen.rs ──► proxy.rs (pure), client.rs: determine the client's address
 //!    │ permit
 //!    ▼
-//! session.rs ─┬─► session/decide.rs ──► the policy crate: authorization
-//!             ├─► logins.rs: password verification
-//!             ├─► call_forward.rs ──► the domain's mail servers: recipient checks
-//!             ├─► session/checks.rs ──► block_lists.rs, the auth crate, milters.rs
-//!             └─► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
+//! session.rs (SMTP; passwords in logins.rs) or http
+//!    ▼
+//! acceptance.rs ─┬─► acceptance/envelope.rs ──► the policy crate: authorization
+//!                ├─► call_forward.rs ──► the domain's mail servers: recipient checks
+//!                ├─► acceptance/options.rs: labels, idempotency key, send time
+//!                ├─► acceptance/checks.rs ──► block_lists.rs, the auth crate, milters.rs
+//!                └─► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
 //! ```
 //!
 //! The main types are [`Config`] and [`EdgeHandle`].
@@ -32,6 +34,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+mod acceptance;
 mod append;
 pub mod append_core;
 mod append_request;
@@ -46,6 +49,7 @@ mod declared_ports;
 mod describe;
 mod forged_results;
 mod header_repair;
+mod http;
 mod inspect;
 mod listen;
 mod log;
@@ -62,6 +66,7 @@ mod session;
 mod shard_runs;
 mod tls;
 
+pub use crate::http::HttpApi;
 pub use append::CHUNK_BYTES_MAX;
 pub use certificates::{CERTIFICATE_PAIRS_MAX, CertificateError, Certificates};
 pub use chunk_sizes::CHUNKS_PER_MESSAGE_MAX;
@@ -73,6 +78,7 @@ pub use config::{
 pub use describe::{COUNTERS, describe_metrics};
 pub use ready::Readiness;
 
+use crate::http::HttpState;
 use append::QueueAppender;
 use block_lists::BlockListChecker;
 use buffer_budget::BufferBudget;
@@ -117,6 +123,7 @@ pub struct EdgeHandle {
     listen_addresses: Vec<SocketAddr>,
     readiness: watch::Receiver<Readiness>,
     node: Arc<EdgeNodeState>,
+    http: Arc<HttpState>,
     accepting: TaskTracker,
     sessions: TaskTracker,
 }
@@ -161,6 +168,7 @@ pub fn start(
         memory,
         node: config.name.as_str().into(),
         flush_delay: config.chunk_flush_delay,
+        queue_timeout: rpc::client::APPEND_DEADLINE,
         runs: Default::default(),
     };
     let clients = net::tls::TlsClientConfigs::new(config.tls_ca.as_deref())?;
@@ -176,6 +184,7 @@ pub fn start(
         milters: MilterRunner::default(),
         logins: PasswordChecker::new(),
         hourly_limits: Mutex::default(),
+        option_support: Default::default(),
         config,
         tls,
         appender,
@@ -184,6 +193,7 @@ pub fn start(
         draining: shutdown,
         abort_sessions: CancellationToken::new(),
     });
+    let http = Arc::new(HttpState::new(node.clone()));
     let (readiness_tx, readiness) = watch::channel(Readiness::NotReady("starting".into()));
     let (accepting, sessions) = (TaskTracker::new(), TaskTracker::new());
     accepting.spawn(ready::publish_readiness(node.clone(), readiness_tx));
@@ -191,7 +201,7 @@ pub fn start(
         accepting.spawn(certificates.clone().watch_files(node.draining.clone()));
     }
     for (listener, implicit) in listeners {
-        let listener = listen::Listener::new(listener, implicit);
+        let listener = listen::Listener::new(listener, implicit, http.clone());
         accepting.spawn(listen::accept_loop(
             node.clone(),
             listener,
@@ -201,6 +211,7 @@ pub fn start(
     if !node.config.is_pod {
         accepting.spawn(declared_ports::reconcile_listeners(
             node.clone(),
+            http.clone(),
             addresses.clone(),
             accepting.clone(),
             sessions.clone(),
@@ -211,6 +222,7 @@ pub fn start(
         listen_addresses: addresses,
         readiness,
         node,
+        http,
         accepting,
         sessions,
     })
@@ -241,9 +253,17 @@ impl EdgeHandle {
         self.readiness.clone()
     }
 
-    /// Waits for the shutdown signal and then for all SMTP sessions to end. A message in progress
-    /// still gets its reply, and an idle session gets 421 4.3.2. Sessions still open after the
-    /// drain timeout are aborted, and their clients retry.
+    /// Returns the node's HTTP API, for a server that has its own port.
+    pub fn http_api(&self) -> HttpApi {
+        HttpApi {
+            state: self.http.clone(),
+            sessions: self.sessions.clone(),
+        }
+    }
+
+    /// Waits for the shutdown signal and then for all sessions to end. A message in progress still
+    /// gets its reply, an idle SMTP session gets 421 4.3.2, and an idle HTTP connection is closed.
+    /// Sessions still open after the drain timeout are aborted, and their clients retry.
     pub async fn wait_until_drained(self) {
         self.node.draining.cancelled().await;
         self.accepting.close();

@@ -1,4 +1,4 @@
-//! The accept loop: session limits, client identification and shutdown.
+//! The accept loop: session limits, client identification, the choice of protocol and shutdown.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use message::Reply;
 use tokio::net::{TcpListener, TcpStream};
+use tokio_util::either::Either;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::client::{self, PeerAddressOrigin, PeerInfo, ProxyHeaderError};
+use crate::http::{self, HttpState};
 use crate::node::EdgeNodeState;
 use crate::permit::{ExceededSessionLimit, SessionPermit};
 use crate::proxy::{self, Header};
@@ -27,7 +29,6 @@ const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 const QUEUE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening socket.
-#[derive(Debug)]
 pub(crate) struct Listener {
     socket: TcpListener,
     /// The listen address as text, for logs and for each message's origin metadata.
@@ -35,10 +36,19 @@ pub(crate) struct Listener {
     port: u16,
     /// The listener uses implicit TLS.
     implicit_tls: bool,
+    http: Arc<HttpState>,
+}
+
+/// How one connection is served. The EdgePool can change a port's protocol at any time, so this is
+/// decided for each connection.
+struct ConnectionProtocol {
+    implicit_tls: bool,
+    /// The HTTP server, or `None` for SMTP.
+    http: Option<Arc<HttpState>>,
 }
 
 impl Listener {
-    pub fn new(socket: TcpListener, implicit: bool) -> Listener {
+    pub fn new(socket: TcpListener, implicit: bool, http: Arc<HttpState>) -> Listener {
         let address = socket.local_addr().ok();
         let name = address.map(|address| address.to_string());
         Listener {
@@ -46,6 +56,7 @@ impl Listener {
             name: name.unwrap_or_default().into(),
             port: address.map_or(0, |address| address.port()),
             implicit_tls: implicit,
+            http,
         }
     }
 }
@@ -91,31 +102,41 @@ fn admit_connection(
         listener: listener.name.clone(),
         port: listener.port,
     };
+    let is_http = node.listener_settings(&peer).is_http();
+    let protocol = ConnectionProtocol {
+        implicit_tls: listener.implicit_tls,
+        http: is_http.then(|| listener.http.clone()),
+    };
     let permit = node.session_limiter.try_acquire(settings.connections);
-    let permit = permit.and_then(|permit| count_against_source_limit(node, permit, &peer));
+    let permit =
+        permit.and_then(|permit| count_against_source_limit(node, permit, &peer, &protocol));
     let permit = match permit {
         Ok(permit) => permit,
-        Err(exceeded) => return refuse_session(socket, client, exceeded, listener.implicit_tls),
+        Err(exceeded) => return refuse_session(socket, client, exceeded, &protocol),
     };
     // Disable Nagle's algorithm: the client waits for each small reply, and the session already
     // batches its writes.
     if let Err(error) = socket.set_nodelay(true) {
-        tracing::debug!(%error, %client, "client connection closed before the SMTP session started");
+        tracing::debug!(%error, %client, "client connection closed before the session started");
         return;
     }
-    let session =
-        identify_client_and_run_session(node.clone(), socket, peer, listener.implicit_tls, permit);
+    let session = identify_client_and_run_session(node.clone(), socket, peer, protocol, permit);
     sessions.spawn(session);
 }
 
-/// Counts the session against the per-source limit if the client's address is known.
+/// Counts the session against the per-source limit if the client's address is known. A trusted
+/// HTTP proxy carries the requests of many clients, so only the total limit applies to it.
 fn count_against_source_limit(
     node: &EdgeNodeState,
     mut permit: SessionPermit,
     peer: &PeerInfo,
+    protocol: &ConnectionProtocol,
 ) -> Result<SessionPermit, ExceededSessionLimit> {
     if let Some(client) = peer.address_for_limits(node.address_source()) {
-        permit.count_for_source(client, node.settings().connections_per_source)?;
+        let settings = node.settings();
+        if protocol.http.is_none() || !settings.http.trusted_proxies.contains(client) {
+            permit.count_for_source(client, settings.connections_per_source)?;
+        }
     }
     Ok(permit)
 }
@@ -124,13 +145,13 @@ async fn identify_client_and_run_session(
     node: Arc<EdgeNodeState>,
     mut socket: TcpStream,
     mut peer: PeerInfo,
-    implicit: bool,
+    protocol: ConnectionProtocol,
     mut permit: SessionPermit,
 ) {
     if peer.origin == PeerAddressOrigin::Proxy {
         let header = client::read_proxy_header(&mut socket, node.config.proxy_header_timeout);
         let Some(header) = node.draining.run_until_cancelled(header).await else {
-            return reply_and_close(socket, &Reply::shutting_down(), implicit);
+            return reply_and_close(socket, &Reply::shutting_down(), &protocol);
         };
         match header {
             Ok(Header::Client(client)) => {
@@ -139,28 +160,45 @@ async fn identify_client_and_run_session(
                 if !node.trusted_proxy_networks().contains(client.ip()) {
                     peer.origin = PeerAddressOrigin::Header;
                 }
-                permit = match count_against_source_limit(&node, permit, &peer) {
+                permit = match count_against_source_limit(&node, permit, &peer, &protocol) {
                     Ok(permit) => permit,
-                    Err(exceeded) => return refuse_session(socket, client, exceeded, implicit),
+                    Err(exceeded) => return refuse_session(socket, client, exceeded, &protocol),
                 };
             }
             Ok(Header::Nobody) => {}
             Ok(Header::Local) => peer.origin = PeerAddressOrigin::Probe,
-            Err(error) => return reject_missing_header(socket, &peer, &error, implicit),
+            Err(error) => return reject_missing_header(socket, &peer, &error, &protocol),
         }
     }
     metrics::counter!("postroad_sessions_total").increment(1);
     // A debug-level span is enough, because the user-facing log lines include the client's address
     // as a field of their own.
     let span = tracing::debug_span!("accept", client = %peer.client);
-    let session = run_session(node.clone(), socket, peer, implicit).instrument(span);
+    let session = run_session(node.clone(), socket, peer, protocol).instrument(span);
     let _ = node.abort_sessions.run_until_cancelled(session).await;
     drop(permit);
 }
 
-async fn run_session(node: Arc<EdgeNodeState>, socket: TcpStream, peer: PeerInfo, implicit: bool) {
-    let Some(config) = node.tls.clone().filter(|_| implicit) else {
-        return SmtpSessionHandler::new(node, socket, peer).run().await;
+async fn run_session(
+    node: Arc<EdgeNodeState>,
+    socket: TcpStream,
+    peer: PeerInfo,
+    protocol: ConnectionProtocol,
+) {
+    let Some(config) = node.tls.clone().filter(|_| protocol.implicit_tls) else {
+        return match &protocol.http {
+            // Boxed, so that SMTP sessions do not carry the size of this future.
+            Some(http) => {
+                Box::pin(http::serve_connection(
+                    http,
+                    Either::Left(socket),
+                    None,
+                    peer,
+                ))
+                .await
+            }
+            None => SmtpSessionHandler::new(node, socket, peer).run().await,
+        };
     };
     let client = peer.client.ip();
     let handshake = match client::peek_first_bytes(&socket, node.config.handshake_timeout).await {
@@ -176,12 +214,21 @@ async fn run_session(node: Arc<EdgeNodeState>, socket: TcpStream, peer: PeerInfo
             Err(error)
         }
     };
-    match handshake {
-        Ok((stream, facts)) => {
+    match (handshake, &protocol.http) {
+        (Ok((stream, facts)), Some(http)) => {
+            Box::pin(http::serve_connection(
+                http,
+                Either::Right(stream),
+                Some(facts),
+                peer,
+            ))
+            .await;
+        }
+        (Ok((stream, facts)), None) => {
             let session = SmtpSessionHandler::new_implicit_tls(node, stream, facts, peer);
             session.run().await;
         }
-        Err(error) => tracing::info!(%client, %error, "TLS handshake with the client failed"),
+        (Err(error), _) => tracing::info!(%client, %error, "TLS handshake with the client failed"),
     }
 }
 
@@ -190,7 +237,7 @@ fn reject_missing_header(
     socket: TcpStream,
     peer: &PeerInfo,
     error: &ProxyHeaderError,
-    silent: bool,
+    protocol: &ConnectionProtocol,
 ) {
     let (proxy, listener) = (peer.client, &peer.listener);
     if matches!(error, ProxyHeaderError::Probe) {
@@ -205,29 +252,43 @@ fn reject_missing_header(
           Unknown` in the EdgePool"
     );
     // Tell a client waiting for the greeting what is wrong, so that it retries later.
-    reply_and_close(socket, &Reply::proxy_header_missing(), silent);
+    reply_and_close(socket, &Reply::proxy_header_missing(), protocol);
 }
 
 fn refuse_session(
     socket: TcpStream,
     client: SocketAddr,
     exceeded: ExceededSessionLimit,
-    silent: bool,
+    protocol: &ConnectionProtocol,
 ) {
     metrics::counter!("postroad_refused_sessions_total", "limit" => exceeded.as_str()).increment(1);
-    tracing::info!(%client, limit = exceeded.as_str(), "SMTP session rejected: connection limit reached");
-    reply_and_close(socket, &Reply::too_many_sessions(), silent);
+    let what = if protocol.http.is_some() {
+        "HTTP connection"
+    } else {
+        "SMTP session"
+    };
+    tracing::info!(%client, limit = exceeded.as_str(), "{what} rejected: connection limit reached");
+    reply_and_close(socket, &Reply::too_many_sessions(), protocol);
 }
 
 /// Writes one reply and closes, without a task: the socket buffer is empty, so the write never
-/// blocks. `silent` skips the reply on implicit TLS, where it would need a handshake.
-fn reply_and_close(socket: TcpStream, reply: &Reply, silent: bool) {
-    if silent {
+/// blocks. With implicit TLS there is no reply, because it would need a handshake.
+fn reply_and_close(socket: TcpStream, reply: &Reply, protocol: &ConnectionProtocol) {
+    if protocol.implicit_tls {
         return;
     }
+    let bytes = match protocol.http {
+        Some(_) => [
+            http::CONNECTION_REFUSED_RESPONSE,
+            reply.text.as_bytes(),
+            b"\n",
+        ]
+        .concat(),
+        None => reply.to_bytes(),
+    };
     if let Ok(mut socket) = socket.into_std() {
         // Best effort: the client is being rejected anyway.
-        let _ = socket.write_all(&reply.to_bytes());
+        let _ = socket.write_all(&bytes);
         let _ = socket.shutdown(std::net::Shutdown::Write);
     }
 }

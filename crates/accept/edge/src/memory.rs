@@ -69,6 +69,13 @@ impl MemoryReservation {
         }
     }
 
+    /// Gives back all but `size` bytes.
+    pub fn shrink(&mut self, size: usize) {
+        if let Some(permit) = &mut self.permit {
+            shrink_permit(permit, size);
+        }
+    }
+
     fn additional_units_needed(&self, size: usize) -> u32 {
         let held = self.permit.as_ref().map_or(0, |held| held.num_permits());
         size.div_ceil(ALLOCATION_UNIT_BYTES).saturating_sub(held) as u32
@@ -80,4 +87,10 @@ impl MemoryReservation {
             None => self.permit = Some(more),
         }
     }
+}
+
+/// Releases the allocation units of `permit` beyond those that `size` bytes need.
+pub(crate) fn shrink_permit(permit: &mut OwnedSemaphorePermit, size: usize) {
+    let needed = size.div_ceil(ALLOCATION_UNIT_BYTES);
+    drop(permit.split(permit.num_permits().saturating_sub(needed)));
 }

@@ -4,6 +4,7 @@
 //! resources name a single smart host in this process, the resolver knows no names, and no flag or
 //! variable of `up` is read.
 
+mod http_api;
 mod next_hop;
 mod reports;
 mod resources;
@@ -82,6 +83,7 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
         resolver: Some(resolver),
     };
     let pages = console_and_inbox_router(console, inbox.clone(), try_command.clone());
+    let pages = pages.merge(http_api::router(relay.http_apis[0].clone(), web_address));
     let guard = web::AccessGuard {
         hosts: settings.web_host.clone(),
         login: None,
@@ -127,6 +129,10 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
             certificate.display()
         );
         println!("Try    {try_command}");
+        println!(
+            "API    http://{} (Postroad, Amazon SES, Resend and SendGrid)",
+            connectable_local_address(web_address)
+        );
         println!(
             "Any sender and any credentials are accepted. No mail leaves this machine. Press \
              Ctrl-C to stop."

@@ -48,7 +48,7 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
         .or(settings.clients_hidden.then_some(hidden));
     config.log_addresses = settings.logs.log_addresses;
     config.resolver = build_resolver(&settings.name_servers, &config_receivers.catalog)?;
-    let (role, _) = start_edge_role(config, queue, config_receivers.catalog)?;
+    let (role, ..) = start_edge_role(config, queue, config_receivers.catalog)?;
     run_single_role(role, settings.admin, metrics).await
 }
 
@@ -107,12 +107,13 @@ pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut ed
     config.proxies.clone_from(&clients.proxy_trusted_networks);
 }
 
-/// Builds the edge role. Binds its sockets immediately and returns their addresses.
+/// Builds the edge role. Binds its sockets immediately, and also returns their addresses and the
+/// node's HTTP API.
 pub fn start_edge_role(
     config: edge::Config,
     queue: QueueClient,
     declared: CatalogReceiver,
-) -> Result<(Role, Vec<SocketAddr>), Failure> {
+) -> Result<(Role, Vec<SocketAddr>, edge::HttpApi), Failure> {
     let stop = CancellationToken::new();
     let catalog = declared.clone();
     let node = edge::start(config, queue, declared, stop.clone()).map_err(Failure::failed)?;
@@ -121,10 +122,10 @@ pub fn start_edge_role(
         edge::Readiness::Ready => Ok(()),
         edge::Readiness::NotReady(reason) => Err(reason.clone()),
     });
-    let probe = probe.with_catalog(catalog);
+    let (probe, http_api) = (probe.with_catalog(catalog), node.http_api());
     let task = Box::pin(async move {
         node.wait_until_drained().await;
         Ok(())
     });
-    Ok((Role { probe, stop, task }, addresses))
+    Ok((Role { probe, stop, task }, addresses, http_api))
 }

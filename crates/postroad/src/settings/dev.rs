@@ -33,7 +33,7 @@ pub struct Dev {
         value_name = "ADDRESS:PORT"
     )]
     pub tls_listen: Option<SocketAddr>,
-    /// Address to listen on for the web inbox, its API and the console; these require no login
+    /// Address to listen on for the web inbox, the console and the HTTP APIs; these require no login
     #[arg(
         long,
         env = "POSTROAD_DEV_WEB_LISTEN",

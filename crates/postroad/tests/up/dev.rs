@@ -7,6 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use crate::http_api::call;
+
 const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A child process that is killed on drop.
@@ -76,6 +78,7 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     let web = web.strip_suffix("/inbox").unwrap();
     let tls = tls.split(' ').next().unwrap();
     next("Try    ");
+    assert!(next("API    http://").starts_with(web));
     next("Any sender");
     let get = |path: &str| {
         let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
@@ -108,6 +111,29 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     assert!(!raw.contains("X-Postroad-Feedback"), "{raw}");
     get("/inbox");
     get("/messages");
+
+    // The HTTP APIs share the web port, and take any key.
+    let key = "Authorization: Bearer any\r\n";
+    let json = r#"{"from": "app@shop.example", "to": "ann@else.example", "text": "Hello"}"#;
+    assert_eq!(call(web, "POST /v1/messages", "", json).0, 401);
+    let from_page = format!("{key}Origin: http://else.example\r\n");
+    assert_eq!(call(web, "POST /v1/messages", &from_page, json).0, 403);
+    let (status, queued) = call(web, "POST /v1/messages", key, json);
+    assert_eq!(status, 202, "{queued}");
+    assert!(next("Mail   ").contains("-> ann@else.example"));
+    let look_up = format!("GET /v1/messages/{}", queued["id"].as_str().unwrap());
+    assert_eq!(call(web, &look_up, key, "").0, 200);
+    let form = "Action=SendEmail&Source=app%40shop.example&Message.Subject.Data=SES&\
+         Destination.ToAddresses.member.1=ses%40else.example&Message.Body.Text.Data=Hello";
+    let (status, body) = call(
+        web,
+        "POST /",
+        "Authorization: AWS4-HMAC-SHA256 any\r\n",
+        form,
+    );
+    assert_eq!(status, 200, "{body}");
+    assert!(next("Mail   ").ends_with("-> ses@else.example  SES"));
+    get("/");
 
     let cases = [
         ("bounce", "bounced"),

@@ -1,7 +1,7 @@
 //! Serves pages, and checks every request before it reaches a handler.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::Router;
@@ -58,7 +58,8 @@ pub struct AccessGuard {
     pub login: Option<LoginSecrets>,
 }
 
-/// Serves `pages` and the assets until the future is dropped.
+/// Serves `pages` and the assets until the future is dropped. Handlers can get the client's address
+/// as `ConnectInfo<SocketAddr>`.
 ///
 /// # Errors
 /// The listener fails.
@@ -84,7 +85,8 @@ pub async fn serve(
         Arc::new(guard),
         guard_middleware,
     ));
-    axum::serve(listener, checked).await
+    let service = checked.into_make_service_with_connect_info::<SocketAddr>();
+    axum::serve(listener, service).await
 }
 
 async fn guard_middleware(

@@ -1,0 +1,28 @@
+//! The HTTP server of an edge node. The formats are in the `api` crate, and messages take the same
+//! path to the queue as those from SMTP.
+//!
+//! ```text
+//! connection.rs, embedded.rs: where requests come from
+//!    ▼
+//! request.rs ─┬─► forwarded.rs, credentials.rs: who the client is
+//!             ├─► send.rs ──► body.rs, budget.rs ──► the api crate ──► acceptance
+//!             └─► messages.rs, suppressions.rs ──► rpc::client, limited to the tenant
+//! ```
+
+mod body;
+mod budget;
+mod connection;
+mod credentials;
+mod embedded;
+mod forwarded;
+mod messages;
+mod outcome;
+mod request;
+mod send;
+mod state;
+mod suppressions;
+mod tenant_queue;
+
+pub(crate) use connection::{CONNECTION_REFUSED_RESPONSE, serve_connection};
+pub use embedded::HttpApi;
+pub(crate) use state::HttpState;

@@ -1,0 +1,329 @@
+//! The routes that send mail: reads and parses the body, and passes its messages to the acceptance
+//! path.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use api::providers::INVOCATION_ID_HEADER;
+use api::{
+    Accepted, ApiError, Context, ErrorKind, Outgoing, RawEnvelope, SendEndpoint, SendMode,
+    SendRequest, limits,
+};
+use aws_lc_rs::digest;
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt, stream};
+use http::Response;
+use http::request::Parts;
+use message::ReversePath;
+use message::limits::HEADER_BYTES_MAX;
+use util::clock::unix_ms;
+
+use super::body::RequestBody;
+use super::credentials::{UnverifiedSignature, tenant_of};
+use super::outcome::{outcome_to_result, refusal_to_error};
+use super::request::new_request_id;
+use super::state::HttpState;
+use crate::acceptance::{IdempotencyKey, MailClient, SendOptions, Submission};
+
+/// Larger bodies are parsed on a blocking thread, so that other connections do not wait. Parsing
+/// this much takes about a millisecond.
+const INLINE_PARSE_BYTES_MAX: usize = 512 << 10;
+/// Maximum messages of a batch that are appended at once. They share a commit, and leave room for
+/// other clients in the queue client's batches of 32.
+const CONCURRENT_MESSAGES_MAX: usize = 16;
+/// Approximate bytes of memory for a parsed recipient with the name of its field.
+const RECIPIENT_MEMORY_BYTES: usize = 256;
+
+/// Handles one request that sends mail.
+pub(super) struct SendHandler<'a> {
+    pub state: &'a HttpState,
+    pub head: &'a Parts,
+}
+
+/// What identifies a request if it is repeated.
+struct RequestIdentity {
+    key: Option<IdempotencyKey>,
+    digest: [u8; 32],
+}
+
+impl SendHandler<'_> {
+    /// Handles a request whose body is read completely. `signature` is verified before parsing.
+    pub async fn send(
+        &self,
+        client: &mut MailClient,
+        endpoint: SendEndpoint,
+        signature: Option<UnverifiedSignature<'_>>,
+        body: &mut RequestBody,
+    ) -> Result<Response<Bytes>, ApiError> {
+        let key = self.idempotency_key()?;
+        body.limit_to(limits::body_bytes_max(client.node.settings().message_size))?;
+        if key.is_some() || signature.is_some() {
+            body.start_hashing();
+        }
+        let signed_by = signature.as_ref().map(|it| it.account.tenant.clone());
+        let tenant = signed_by.unwrap_or_else(|| tenant_of(client));
+        let budget = &self.state.budget;
+        let memory_for = |bytes| memory_bytes(client, bytes);
+        let text = body.read_to_end(budget, &tenant, memory_for).await?;
+        let sha256 = body.take_sha256();
+        if let Some(signature) = signature {
+            if let Err(error) = signature.verify(self.head, &sha256) {
+                // Hold no memory during the delay.
+                drop(text);
+                body.release_memory();
+                return Err(signature.refuse(client, error).await);
+            }
+            signature.log_in(client);
+        }
+        let body_bytes = text.len();
+        let mut request = self.parse(endpoint, &text).await?;
+        // Each of many messages has its own copy of the header fields that they inherit, so a short
+        // body can need more than was reserved. Wait for that without holding the copies.
+        let copied_bytes = unshared_bytes(&request);
+        if copied_bytes > limits::memory_bytes(body_bytes as u64) as usize {
+            drop(request);
+            let bytes = memory_bytes(client, body_bytes as u64) + copied_bytes;
+            body.reserve(budget, &tenant, bytes).await?;
+            request = self.parse(endpoint, &text).await?;
+        }
+        drop(text);
+        // Milters and the queue can take seconds, so give back what only parsing needed. Sizes
+        // count shared content repeatedly, but no encoding doubles the body.
+        let sizes = request.messages.iter().flatten().map(Outgoing::size);
+        let content_bytes = (sizes.sum::<u64>() as usize).min(2 * body_bytes);
+        body.shrink_memory(content_bytes + copied_bytes + client.send_memory_bytes(body_bytes));
+
+        let identity = self.identity(key, &sha256);
+        if request.dry_run || request.mode == SendMode::AllCheckedFirst {
+            Box::pin(check_all(client, &request, &identity)).await?;
+        }
+        let results = match &request.messages[..] {
+            _ if request.dry_run => Vec::new(),
+            [Ok(only)] if request.mode != SendMode::EachWithResult => {
+                vec![send_one(client, only, 0, &identity).await]
+            }
+            _ => Box::pin(send_batch(client, &request, &identity, body_bytes)).await?,
+        };
+        Ok(request.endpoint.respond(&results, new_request_id()))
+    }
+
+    /// Handles a MIME message, which is streamed to the queue.
+    pub async fn send_raw(
+        &self,
+        client: &MailClient,
+        body: &mut RequestBody,
+    ) -> Result<Response<Bytes>, ApiError> {
+        let key = self.idempotency_key()?;
+        let envelope = RawEnvelope::from_request(&self.head.uri, &self.head.headers)?;
+        body.limit_to(client.node.settings().message_size)?;
+        if key.is_some() {
+            body.start_hashing();
+        }
+        let start = self.read_start(client, &envelope, body).await?;
+        let mut outgoing = Outgoing::from_raw(start, envelope)?;
+        let start = std::mem::take(&mut outgoing.content);
+        let refused = |refusal| refusal_to_error(refusal, &outgoing);
+        let upload = client.begin_upload(submission(&outgoing, key.clone()));
+        let mut upload = upload.await.map_err(refused)?;
+        // From here on, the upload reserves memory chunk by chunk.
+        body.release_memory();
+        for piece in start {
+            upload.push(piece).await.map_err(refused)?;
+        }
+        while let Some(piece) = upload.wait_for(body.next_piece()).await? {
+            upload.push(piece).await.map_err(refused)?;
+        }
+        let identity = self.identity(key, &body.take_sha256());
+        let result = outcome_to_result(upload.finish(identity.digest).await, &outgoing);
+        Ok(SendEndpoint::Message.respond(&[result], new_request_id()))
+    }
+
+    /// Reads as much of a raw message as it takes to complete its envelope.
+    async fn read_start(
+        &self,
+        client: &MailClient,
+        envelope: &RawEnvelope,
+        body: &mut RequestBody,
+    ) -> Result<Bytes, ApiError> {
+        let bytes = body.expected_bytes().min(2 * HEADER_BYTES_MAX as u64);
+        let tenant = tenant_of(client);
+        body.reserve(&self.state.budget, &tenant, bytes as usize)
+            .await?;
+        let (mut start, mut scanned) = (BytesMut::new(), 0);
+        while let Some(piece) = body.next_piece().await? {
+            start.extend_from_slice(&piece);
+            // `is_ready` scans from the beginning. Ask at each doubling, to keep the work linear.
+            if start.len() >= 2 * scanned {
+                if envelope.is_ready(&start) {
+                    break;
+                }
+                scanned = start.len();
+            }
+        }
+        Ok(start.freeze())
+    }
+
+    async fn parse(&self, endpoint: SendEndpoint, text: &Bytes) -> Result<SendRequest, ApiError> {
+        let context = Context {
+            now_ms: unix_ms(),
+            random: rand::random(),
+        };
+        if text.len() <= INLINE_PARSE_BYTES_MAX {
+            return endpoint.parse(&self.head.headers, text, &context);
+        }
+        let (headers, text) = (self.head.headers.clone(), text.clone());
+        let parsed = tokio::task::spawn_blocking(move || endpoint.parse(&headers, &text, &context));
+        parsed.await.unwrap_or_else(|error| {
+            tracing::error!(%error, "internal error: failed to parse an HTTP request");
+            let text = "internal error; nothing was queued, and the edge node's log has the cause";
+            Err(ApiError::new(ErrorKind::Unavailable, text))
+        })
+    }
+
+    /// Returns the key of the Idempotency-Key field, or else the ID that the AWS SDKs send with
+    /// every attempt of one call.
+    fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, ApiError> {
+        let headers = &self.head.headers;
+        let explicit = api::idempotency_key(headers)?;
+        let implicit = || headers.get(INVOCATION_ID_HEADER)?.to_str().ok();
+        Ok(explicit.or_else(implicit).map(|text| IdempotencyKey {
+            text: text.to_owned(),
+            message_number: 0,
+            is_implicit: explicit.is_none(),
+        }))
+    }
+
+    fn identity(&self, key: Option<IdempotencyKey>, body_sha256: &[u8; 32]) -> RequestIdentity {
+        let mut digest = [0; 32];
+        if key.is_some() {
+            let mut hasher = digest::Context::new(&digest::SHA256);
+            hasher.update(body_sha256);
+            // The query of a raw message is its envelope.
+            let target = self.head.uri.path_and_query();
+            hasher.update(target.map_or("", |target| target.as_str()).as_bytes());
+            digest.copy_from_slice(hasher.finish().as_ref());
+        }
+        RequestIdentity { key, digest }
+    }
+}
+
+impl RequestIdentity {
+    fn key_of_message(&self, number: usize) -> Option<IdempotencyKey> {
+        self.key.clone().map(|key| IdempotencyKey {
+            message_number: number as u32,
+            ..key
+        })
+    }
+}
+
+/// Returns the bytes of memory that it takes to parse and queue a body of this size.
+fn memory_bytes(client: &MailClient, body_bytes: u64) -> usize {
+    limits::memory_bytes(body_bytes) as usize + client.send_memory_bytes(body_bytes as usize)
+}
+
+/// Returns the bytes of the headers, labels and envelopes of a request with several messages.
+fn unshared_bytes(request: &SendRequest) -> usize {
+    if request.messages.len() < 2 {
+        return 0;
+    }
+    let own_bytes = |outgoing: &Outgoing| {
+        let header_bytes = outgoing.content.first().map_or(0, Bytes::len);
+        header_bytes + outgoing.labels.bytes() + outgoing.recipients.len() * RECIPIENT_MEMORY_BYTES
+    };
+    request.messages.iter().flatten().map(own_bytes).sum()
+}
+
+fn submission(outgoing: &Outgoing, idempotency: Option<IdempotencyKey>) -> Submission {
+    let recipients = outgoing.recipients.iter();
+    Submission {
+        return_path: ReversePath::Mailbox(outgoing.return_path.clone()),
+        recipients: recipients.map(|it| it.mailbox.clone()).collect(),
+        options: SendOptions {
+            labels: outgoing.labels.clone(),
+            idempotency,
+            send_at_ms: outgoing.send_at_ms,
+        },
+    }
+}
+
+/// Checks all messages of a request without queueing any.
+async fn check_all(
+    client: &MailClient,
+    request: &SendRequest,
+    identity: &RequestIdentity,
+) -> Result<(), ApiError> {
+    let mut dry_run = client.dry_run();
+    for (number, message) in request.messages.iter().enumerate() {
+        let outgoing = message.as_ref().map_err(ApiError::clone)?;
+        let submission = submission(outgoing, identity.key_of_message(number));
+        let checked = dry_run.check(submission, &outgoing.content).await;
+        checked.map_err(|refusal| refusal_to_error(refusal, outgoing))?;
+        // Checks seldom wait, and a thousand of them must not hold up other connections.
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(())
+}
+
+async fn send_one(
+    client: &MailClient,
+    outgoing: &Outgoing,
+    number: usize,
+    identity: &RequestIdentity,
+) -> Result<Accepted, ApiError> {
+    let submission = submission(outgoing, identity.key_of_message(number));
+    let outcome = client.send(submission, &outgoing.content, identity.digest);
+    outcome_to_result(outcome.await, outgoing)
+}
+
+/// Queues the messages of a request and returns a result for each.
+///
+/// # Errors
+/// Fails if the idempotency key belongs to another request. Nothing is queued then.
+async fn send_batch(
+    client: &MailClient,
+    request: &SendRequest,
+    identity: &RequestIdentity,
+    body_bytes: usize,
+) -> Result<Vec<Result<Accepted, ApiError>>, ApiError> {
+    let has_stopped = &AtomicBool::new(false);
+    let attempt = |number: usize| async move {
+        let outgoing = request.messages[number].as_ref().map_err(ApiError::clone)?;
+        if has_stopped.load(Ordering::Relaxed) {
+            let text = "not queued, because an earlier message of the request failed; try again";
+            return Err(ApiError::new(ErrorKind::Unavailable, text));
+        }
+        let result = send_one(client, outgoing, number, identity).await;
+        // If the queue is down, each further message would wait for it again.
+        let is_fatal = |error: &ApiError| {
+            request.mode == SendMode::AllCheckedFirst
+                || matches!(
+                    error.kind,
+                    ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
+                )
+        };
+        has_stopped.fetch_or(result.as_ref().is_err_and(is_fatal), Ordering::Relaxed);
+        result
+    };
+    let mut numbers = 0..request.messages.len();
+    let mut results = Vec::with_capacity(numbers.len());
+    // With a key, go one by one until the queue has accepted it. A longer request that reuses a key
+    // would otherwise get its last messages queued, whose derived keys are new.
+    let mut is_key_checked = identity.key.is_none();
+    while !is_key_checked && let Some(number) = numbers.next() {
+        match attempt(number).await {
+            Err(error) if error.kind == ErrorKind::KeyConflict => return Err(error),
+            result => {
+                is_key_checked = result.is_ok();
+                results.push(result);
+            }
+        }
+    }
+    // Stay within what was reserved for sending. Messages can share their content, so their sizes
+    // may add up to far more than the body's.
+    let largest = request.messages.iter().flatten().map(Outgoing::size).max();
+    let each = client.send_memory_bytes(largest.unwrap_or(0) as usize);
+    let fitting = client.send_memory_bytes(body_bytes) / each.max(1);
+    let rest = stream::iter(numbers).map(attempt);
+    let rest = rest.buffered(fitting.clamp(1, CONCURRENT_MESSAGES_MAX));
+    results.extend(rest.collect::<Vec<_>>().await);
+    Ok(results)
+}

@@ -1,0 +1,143 @@
+//! What a response says about its messages: refusals, batches, idempotency, and shutdown.
+
+use tokio::io::AsyncWriteExt;
+
+use super::*;
+
+fn with_key(key: &str) -> String {
+    format!("{}Idempotency-Key: {key}\r\n", bearer(1))
+}
+
+fn messages_from(local_parts: &[&str]) -> Value {
+    let message = |local: &&str| match *local {
+        "foreign" => message_from("ceo@else.example"),
+        local => message_from(&format!("{local}@client.example")),
+    };
+    local_parts.iter().map(message).collect()
+}
+
+fn batch_request(headers: &str, local_parts: &[&str]) -> String {
+    let body = json!({"messages": messages_from(local_parts)}).to_string();
+    request("POST /v1/messages/batch", headers, &body)
+}
+
+async fn send_as(world: &EdgeFixture, sender: &str) -> HttpResponse {
+    let body = message_from(sender).to_string();
+    exchange(world, &request("POST /v1/messages", &bearer(1), &body)).await
+}
+
+#[tokio::test]
+async fn refusals_have_their_status_and_name_the_field() {
+    let resources = Resources {
+        account: ", limits: {messagesPerHour: 1}",
+        ..PLAIN_HTTP
+    };
+    let world = resources.start(|_| {}).await;
+    let foreign = send_as(&world, "ceo@else.example").await;
+    assert_eq!(foreign.status, 403);
+    assert!(foreign.body.to_string().contains("/from"), "{foreign:?}");
+    let full = send_as(&world, "full@client.example").await;
+    assert_eq!(full.status, 503);
+    assert!(full.head.contains("retry-after"), "{full:?}");
+    assert!(world.store.messages().is_empty());
+    assert_eq!(send_as(&world, "ann@client.example").await.status, 202);
+    assert_eq!(send_as(&world, "ann@client.example").await.status, 429);
+}
+
+#[tokio::test]
+async fn unanswered_append_is_504() {
+    let (version, deadline) = (proto::version::SEND_OPTIONS, Duration::from_millis(500));
+    let world = EdgeFixture::start(Handle::current(), version, |_| {}, deadline).await;
+    PLAIN_HTTP.apply(&world);
+    assert_eq!(send_as(&world, "never@client.example").await.status, 504);
+}
+
+#[tokio::test]
+async fn repeated_batch_queues_nothing_and_another_under_its_key_conflicts() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let batch = batch_request(&with_key("k"), &["a", "foreign", "a"]);
+    let first = exchange(&world, &batch).await.body;
+    let again = exchange(&world, &batch).await.body;
+    assert_eq!(first["results"][1]["error"]["status"], 403, "{first}");
+    assert_ne!(first["results"][0]["id"], first["results"][2]["id"]);
+    for number in [0, 2] {
+        let (first, again) = (&first["results"][number], &again["results"][number]);
+        assert_eq!(*again, json!({"id": first["id"], "duplicate": true}));
+    }
+    let longer = batch_request(&with_key("k"), &["a", "a", "a", "a"]);
+    assert_eq!(exchange(&world, &longer).await.status, 409);
+    assert_eq!(world.store.messages().len(), 2);
+}
+
+#[tokio::test]
+async fn envelope_of_a_raw_message_is_part_of_its_request() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    for (to, status) in [("bob", 202), ("bob", 202), ("eve", 409)] {
+        let target = format!("POST /v1/messages/raw?from=ann@client.example&to={to}@else.example");
+        let raw = request(
+            &target,
+            &with_key("k"),
+            "From: ann@client.example\n\nHello\n",
+        );
+        assert_eq!(exchange(&world, &raw).await.status, status, "{to}");
+    }
+    assert_eq!(world.store.messages().len(), 1);
+}
+
+#[tokio::test]
+async fn provider_batch_is_checked_first_and_admits_a_partial_result() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let batch = |local_parts: &[&str]| {
+        let body = messages_from(local_parts).to_string();
+        request("POST /emails/batch", &bearer(1), &body)
+    };
+    assert_eq!(
+        exchange(&world, &batch(&["a", "foreign"])).await.status,
+        403
+    );
+    assert!(world.store.messages().is_empty());
+
+    let partial = exchange(&world, &batch(&["a", "full"])).await;
+    assert!(partial.status >= 500, "{partial:?}");
+    let id = proto::ulid(&world.store.messages()[0].0.message).unwrap();
+    assert!(
+        partial.body.to_string().contains(&id.to_string()),
+        "{partial:?}"
+    );
+}
+
+#[tokio::test]
+async fn sandbox_request_is_checked_but_not_queued() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    for (sender, status) in [("ann@client.example", 200), ("ceo@else.example", 403)] {
+        let body = json!({
+            "personalizations": [{"to": [{"email": "bob@else.example"}]}],
+            "from": {"email": sender},
+            "subject": "Hi",
+            "content": [{"type": "text/plain", "value": "Hello"}],
+            "mail_settings": {"sandbox_mode": {"enable": true}},
+        });
+        let text = request("POST /v3/mail/send", &bearer(1), &body.to_string());
+        assert_eq!(exchange(&world, &text).await.status, status, "{sender}");
+    }
+    assert!(world.store.messages().is_empty());
+}
+
+#[tokio::test]
+async fn request_in_progress_survives_shutdown_and_a_closed_sending_side() {
+    let mut world = PLAIN_HTTP.start(|_| {}).await;
+    let mut idle = SmtpTestClient::connect(world.address).await;
+    assert_eq!(idle.exchange(&send_request(&bearer(1))).await.status, 202);
+    let mut busy = SmtpTestClient::connect(world.address).await;
+    busy.send(batch_request(&with_key("k"), &["slow", "a"]).as_bytes())
+        .await;
+    busy.0.get_mut().shutdown().await.unwrap();
+    world.store.slow_message_arrived.notified().await;
+
+    world.stop.cancel();
+    assert_eq!(idle.read_to_end().await, "");
+    world.store.release_slow_message.notify_one();
+    assert_eq!(busy.read_response().await.status, 200);
+    world.edge.take().unwrap().wait_until_drained().await;
+    assert_eq!(world.store.messages().len(), 3);
+}

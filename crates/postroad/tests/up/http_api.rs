@@ -1,0 +1,251 @@
+//! The HTTP API of `postroad up`, with a real queue and history and two tenants.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
+use serde_json::{Value, json};
+
+use crate::dev::send_and_read_to_end;
+use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
+
+/// Maximum wait for the relay. A relay that takes longer is considered hung.
+const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Sends one request and returns the status and the body, as a string if it is not JSON. `headers`
+/// are whole lines.
+pub fn call(address: &str, method_and_target: &str, headers: &str, body: &str) -> (u16, Value) {
+    let request = format!(
+        "{method_and_target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let response = send_and_read_to_end(address, false, &request);
+    let (head, body) = response.split_once("\r\n\r\n").expect(&response);
+    let body = serde_json::from_str(body).unwrap_or(body.into());
+    (head[9..12].parse().unwrap(), body)
+}
+
+fn key_of(tenant: &str) -> ApiKey {
+    ApiKey::generate(AccountTag::new(tenant, "app"), [7; RANDOM_BYTES])
+}
+
+fn wait_until(mut is_done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + RELAY_WAIT_TIMEOUT;
+    while !is_done() {
+        assert!(Instant::now() < deadline, "the relay did not get there");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// A relay with the tenants `shop` and `blog`. Shop's mail to example.com goes to one server, and
+/// its mail to slow.example to another.
+struct ApiRelay {
+    env: TestEnv,
+    address: String,
+}
+
+impl ApiRelay {
+    fn new(target_port: u16, slow_port: u16) -> ApiRelay {
+        let (env, port) = (TestEnv::new(target_port), free_port::free_port().unwrap());
+        let resource = |kind: &str, metadata: &str, spec: &str| {
+            format!(
+                "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{{metadata}}}\n\
+                 spec: {{{spec}}}\n"
+            )
+        };
+        let listener = format!("name: api, protocol: HTTP, port: {port}, tls: {{mode: Disabled}}");
+        let mut text = resource(
+            "EdgePool",
+            "name: edge",
+            &format!("listeners: [{{{listener}}}]"),
+        );
+        for (name, domain, port) in [
+            ("in", "example.com", target_port),
+            ("slow", "slow.example", slow_port),
+        ] {
+            let spec = format!(
+                "domain: {domain}, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}"
+            );
+            text += &resource(
+                "RelayDomain",
+                &format!("name: {name}, namespace: shop"),
+                &spec,
+            );
+        }
+        for tenant in ["shop", "blog"] {
+            let metadata = format!("name: app, namespace: {tenant}");
+            let spec = format!("domain: {tenant}.example, outbound: {{dkim: {{mode: Off}}}}");
+            text += &resource("RelayDomain", &metadata, &spec);
+            let hash = key_of(tenant).to_hash();
+            let spec = format!("senders: [{tenant}.example], apiKeyHashes: ['{hash}']");
+            text += &resource("SubmissionAccount", &metadata, &spec);
+        }
+        env.write_resource_file("domain", &text);
+        let address = format!("127.0.0.1:{port}");
+        ApiRelay { env, address }
+    }
+
+    fn start(&self) -> RelayProcess {
+        let process = self.env.start_relay(&[]);
+        wait_until(|| TcpStream::connect(&self.address).is_ok());
+        process
+    }
+
+    fn call(&self, tenant: &str, target: &str, headers: &str, body: &str) -> (u16, Value) {
+        let headers = format!(
+            "Authorization: Bearer {}\r\n{headers}",
+            key_of(tenant).expose()
+        );
+        call(&self.address, target, &headers, body)
+    }
+
+    fn get(&self, tenant: &str, path: &str) -> (u16, Value) {
+        self.call(tenant, &format!("GET {path}"), "", "")
+    }
+
+    /// Sends a message with an idempotency key, and returns the response.
+    fn send(&self, tenant: &str, key: &str, mut message: Value) -> (u16, Value) {
+        message["from"] = format!("app@{tenant}.example").into();
+        message["text"] = "Hello".into();
+        let key = format!("Idempotency-Key: {key}\r\n");
+        self.call(tenant, "POST /v1/messages", &key, &message.to_string())
+    }
+
+    /// Sends a message as `shop` and returns its path.
+    fn queue(&self, key: &str, message: Value) -> String {
+        let (status, body) = self.send("shop", key, message);
+        assert_eq!(status, 202, "{body}");
+        format!("/v1/messages/{}", body["id"].as_str().unwrap())
+    }
+
+    fn wait_for_statuses(&self, path: &str, expected: &[&str]) {
+        wait_until(|| statuses(&self.get("shop", path).1) == expected);
+    }
+}
+
+/// Returns the recipients' statuses, in the order of their addresses.
+fn statuses(response: &Value) -> Vec<&str> {
+    let mut recipients = Vec::from_iter(response["recipients"].as_array().into_iter().flatten());
+    recipients.sort_by_key(|it| it["address"].as_str());
+    let statuses = recipients.into_iter().map(|it| it["status"].as_str());
+    statuses.map(Option::unwrap).collect()
+}
+
+/// Serves one SMTP session. Sends on `arrived` at the final dot, and replies to it only when
+/// `release` receives.
+fn serve_slowly(listener: &TcpListener, arrived: &mpsc::Sender<()>, release: &mpsc::Receiver<()>) {
+    let (mut socket, _) = listener.accept().unwrap();
+    let lines = BufReader::new(socket.try_clone().unwrap()).lines();
+    socket.write_all(b"220 slow.example\r\n").unwrap();
+    let mut is_in_content = false;
+    for line in lines.map_while(Result::ok) {
+        let reply = match line.as_str() {
+            "." => {
+                arrived.send(()).unwrap();
+                let _ = release.recv();
+                "250 taken\r\n"
+            }
+            _ if is_in_content => continue,
+            "DATA" => "354 go on\r\n",
+            _ => "250 ok\r\n",
+        };
+        is_in_content = line == "DATA";
+        let _ = socket.write_all(reply.as_bytes());
+    }
+}
+
+#[test]
+fn messages_and_suppressions_are_managed_within_a_tenant() {
+    let sink = MockSmtpServer::start();
+    let slow = TcpListener::bind("127.0.0.1:0").unwrap();
+    let relay = ApiRelay::new(sink.port, slow.local_addr().unwrap().port());
+    let ((arrived, has_arrived), (release, released)) = (mpsc::channel(), mpsc::channel());
+    std::thread::spawn(move || serve_slowly(&slow, &arrived, &released));
+    let up = relay.start();
+
+    let order = json!({"to": "a@example.com", "tags": ["order"], "metadata": {"user": "7"}});
+    let delivered = relay.queue("order", order.clone());
+    sink.next_message();
+    relay.wait_for_statuses(&delivered, &["delivered"]);
+    let (_, found) = relay.get("shop", &delivered);
+    assert_eq!(found["tags"], order["tags"]);
+    assert_eq!(found["metadata"], order["metadata"]);
+    let (status, body) = relay.call("shop", &format!("DELETE {delivered}"), "", "");
+    assert_eq!(status, 409, "{body}");
+
+    let tomorrow = jiff::Timestamp::now() + Duration::from_secs(86_400);
+    let later = json!({"to": "b@example.com", "send_at": tomorrow.to_string()});
+    let scheduled = relay.queue("later", later);
+    for path in [&delivered, &scheduled] {
+        assert_eq!(relay.get("blog", path).0, 404);
+        assert_eq!(relay.call("blog", &format!("DELETE {path}"), "", "").0, 404);
+    }
+    assert_eq!(statuses(&relay.get("shop", &scheduled).1), ["scheduled"]);
+    let (_, body) = relay.call("shop", &format!("DELETE {scheduled}"), "", "");
+    assert_eq!(statuses(&body), ["cancelled"], "{body}");
+    relay.wait_for_statuses(&scheduled, &["dropped"]);
+
+    // Past its final dot, a message cannot be stopped, and the response must not say otherwise.
+    let split = relay.queue("split", json!({"to": ["c@example.com", "d@slow.example"]}));
+    has_arrived.recv_timeout(RELAY_WAIT_TIMEOUT).unwrap();
+    sink.next_message();
+    relay.wait_for_statuses(&split, &["delivered", "sending"]);
+    let (_, body) = relay.call("shop", &format!("DELETE {split}"), "", "");
+    assert_eq!(statuses(&body), ["delivered", "sending"], "{body}");
+    release.send(()).unwrap();
+    relay.wait_for_statuses(&split, &["delivered", "delivered"]);
+
+    check_suppressions(&relay);
+
+    up.kill();
+    let _up = relay.start();
+    assert_eq!(relay.queue("order", order.clone()), delivered);
+    assert_eq!(
+        relay
+            .send("shop", "order", json!({"to": "z@example.com"}))
+            .0,
+        409
+    );
+    let (status, other) = relay.send("blog", "order", order);
+    assert_eq!(
+        (status, &other["duplicate"]),
+        (202, &json!(false)),
+        "{other}"
+    );
+}
+
+fn check_suppressions(relay: &ApiRelay) {
+    for local in ["X", "y", "z"] {
+        let target = format!("PUT /v1/suppressions/{local}%40example.com");
+        let (status, body) = relay.call("shop", &target, "", r#"{"cause": "unsubscribe"}"#);
+        assert_eq!(status, 200, "{body}");
+    }
+    let path = "/v1/suppressions/x@example.com";
+    assert_eq!(relay.get("shop", path).1["cause"], "unsubscribe");
+    let (_, first) = relay.get("shop", "/v1/suppressions?limit=2");
+    assert_eq!(
+        first["suppressions"][1]["address"], "y@example.com",
+        "{first}"
+    );
+    let next = format!(
+        "/v1/suppressions?after={}",
+        first["next"].as_str().unwrap()
+    );
+    let (_, second) = relay.get("shop", &next);
+    assert_eq!(
+        second["suppressions"][0]["address"], "z@example.com",
+        "{second}"
+    );
+    assert_eq!(second["next"], Value::Null);
+
+    assert_eq!(relay.get("blog", path).0, 404);
+    assert_eq!(relay.call("blog", &format!("DELETE {path}"), "", "").0, 404);
+    for list in ["/v1/suppressions", &next] {
+        assert_eq!(relay.get("blog", list).1["suppressions"], json!([]));
+    }
+    assert_eq!(relay.call("shop", &format!("DELETE {path}"), "", "").0, 204);
+    assert_eq!(relay.get("shop", path).0, 404);
+}
