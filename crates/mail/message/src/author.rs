@@ -33,7 +33,7 @@ pub fn parse_from_field_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
 }
 
 /// Parses an address list. `None` represents an invalid address.
-fn parse_address_list(value: &[u8]) -> Vec<Option<Mailbox>> {
+pub fn parse_address_list(value: &[u8]) -> Vec<Option<Mailbox>> {
     let text = normalize_field_value(value);
     let mut found = Vec::new();
     for mailbox in split_address_list(&text) {

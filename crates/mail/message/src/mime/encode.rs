@@ -18,11 +18,65 @@ pub(crate) fn write_hex_escape(byte: u8, out: &mut Vec<u8>) {
 
 /// Encodes all of `content` as quoted-printable.
 pub(crate) fn quoted_printable(content: &[u8]) -> String {
-    let (mut encoder, mut out) = (BodyEncoder::quoted_printable(), Vec::new());
-    encoder.push(content, &mut out);
-    encoder.finish(&mut out);
+    let mut out = Vec::new();
+    write_quoted_printable([content], &mut out);
     // The encoder writes only ASCII.
     out.into_iter().map(char::from).collect()
+}
+
+/// Appends the concatenation of `pieces` as quoted-printable.
+pub fn write_quoted_printable<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
+    BodyEncoder::quoted_printable().encode_all(&mut pieces.into_iter(), out);
+}
+
+/// Appends the concatenation of `pieces` as lines of base64.
+pub fn write_base64<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
+    BodyEncoder::base64().encode_all(&mut pieces.into_iter(), out);
+}
+
+/// The text has a character outside the base64 alphabet, or an impossible length or padding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the text is not valid base64")]
+pub struct InvalidBase64;
+
+/// Appends text that is already base64 as full lines, without decoding it. Whitespace is dropped,
+/// and missing padding is added.
+///
+/// # Errors
+/// Fails if the text is not base64. Part of it may have been appended.
+pub fn rewrap_base64(text: &[u8], out: &mut Vec<u8>) -> Result<(), InvalidBase64> {
+    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() | (*byte == b'+') | (*byte == b'/');
+    let is_trailer = |byte: &u8| *byte == b'=' || byte.is_ascii_whitespace();
+    let end = text.iter().rposition(|byte| !is_trailer(byte));
+    let (mut rest, trailer) = text.split_at(end.map_or(0, |last| last + 1));
+    let mut digits = 0;
+    while !rest.is_empty() {
+        rest = rest.trim_ascii_start();
+        let column = digits % ENCODED_LINE_CHARS_MAX;
+        let near = &rest[..rest.len().min(ENCODED_LINE_CHARS_MAX - column)];
+        // Without an early exit, the compiler vectorizes the check of a full line.
+        let run = if near.iter().fold(true, |all, byte| all & is_digit(byte)) {
+            near.len()
+        } else {
+            near.iter().take_while(|byte| is_digit(byte)).count()
+        };
+        if run == 0 {
+            return Err(InvalidBase64);
+        }
+        if column == 0 && digits > 0 {
+            out.extend_from_slice(b"\r\n");
+        }
+        out.extend_from_slice(&rest[..run]);
+        digits += run;
+        rest = &rest[run..];
+    }
+    let needed = digits.next_multiple_of(4) - digits;
+    let padding = trailer.iter().filter(|byte| **byte == b'=').count();
+    if needed == 3 || padding != 0 && padding != needed {
+        return Err(InvalidBase64);
+    }
+    out.extend_from_slice(&b"=="[..needed]);
+    Ok(())
 }
 
 /// A streaming encoder for a body.
@@ -81,6 +135,13 @@ impl BodyEncoder {
 
     pub(crate) fn ascii_mask() -> BodyEncoder {
         BodyEncoder::AsciiMask { column: 0 }
+    }
+
+    fn encode_all(mut self, pieces: &mut dyn Iterator<Item = &[u8]>, out: &mut Vec<u8>) {
+        for piece in pieces {
+            self.push(piece, out);
+        }
+        self.finish(out);
     }
 
     pub(crate) fn push(&mut self, text: &[u8], out: &mut Vec<u8>) {

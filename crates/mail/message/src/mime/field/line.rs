@@ -9,7 +9,7 @@ use crate::mime::encode::write_hex_escape;
 /// Maximum line width (RFC 2047 section 2).
 pub(super) const FOLD_LINE_CHARS: usize = 76;
 /// Maximum bytes of an unbroken word. Leaves room on the line for the longest field name.
-pub(super) const WORD_BYTES_MAX: usize = 800;
+pub const WORD_BYTES_MAX: usize = 800;
 const ENCODED_WORD_PREFIX: &str = "=?utf-8?";
 /// Maximum payload characters of an encoded word. A multiple of four, for base64.
 const ENCODED_WORD_CHARS_MAX: usize = 60;
@@ -31,7 +31,7 @@ fn spaces_dropped_by_decoders(space: &[u8], beside_encoded: bool) -> &str {
 }
 
 /// Writes one header field, folding as needed.
-pub(crate) struct FieldWriter<'o> {
+pub struct FieldWriter<'o> {
     out: &'o mut Vec<u8>,
     column: usize,
     /// Whether nothing follows the name yet. The first word is never folded.
@@ -39,7 +39,8 @@ pub(crate) struct FieldWriter<'o> {
 }
 
 impl<'o> FieldWriter<'o> {
-    pub(crate) fn begin_field(name: &[u8], out: &'o mut Vec<u8>) -> FieldWriter<'o> {
+    /// Writes the name and the colon.
+    pub fn begin_field(name: &[u8], out: &'o mut Vec<u8>) -> FieldWriter<'o> {
         out.extend_from_slice(name);
         out.push(b':');
         FieldWriter {
@@ -49,12 +50,14 @@ impl<'o> FieldWriter<'o> {
         }
     }
 
-    pub(crate) fn end_field(self) {
+    /// Writes the line ending.
+    pub fn end_field(self) {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Writes a word, splitting it only if no line could hold it.
-    pub(crate) fn write_word(&mut self, space: &[u8], word: &[u8]) {
+    /// Writes a word, splitting it only if no line could hold it. Neither argument may contain a
+    /// line break.
+    pub fn write_word(&mut self, space: &[u8], word: &[u8]) {
         let mut space = space;
         let mut rest = word;
         loop {
@@ -132,7 +135,7 @@ impl<'o> FieldWriter<'o> {
     }
 
     /// Writes `text` as one or more encoded words.
-    fn write_encoded_words(&mut self, mut space: &[u8], text: &str) {
+    pub fn write_encoded_words(&mut self, mut space: &[u8], text: &str) {
         let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || b"!*+-/ ".contains(&byte);
         let width = |piece_text: &str| -> usize {
             let all = piece_text.bytes();

@@ -9,7 +9,7 @@ pub(crate) mod words;
 use crate::header::Field;
 use crate::mime::NextHopSupport;
 use crate::mime::header::needs_conversion;
-use line::FieldWriter;
+pub use line::{FieldWriter, WORD_BYTES_MAX};
 use words::Token;
 
 /// Fields that contain address lists.
@@ -70,7 +70,7 @@ const PARAMETERIZED_FIELD_NAMES: [&[u8]; 2] = [b"Content-Type", b"Content-Dispos
 
 /// Rewrites a field that the next hop would not accept. Non-ASCII local parts have no ASCII form
 /// and are kept, unless `forces_ascii` requests percent-encoding.
-pub(crate) fn rewrite_to_seven_bit(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
+pub fn rewrite_to_seven_bit(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
     let is_one = |names: &[&[u8]]| names.iter().any(|name| field.has_name(name));
     if is_one(&PARAMETERIZED_FIELD_NAMES) {
         return parameters::write(field, None, out);

@@ -238,7 +238,10 @@ fn join_continued_parameters<'p>(
 
 /// Encodes a value as `name*=utf-8''...`, or as sections from `name*0*=utf-8''...` on. Never splits
 /// a character.
-fn encode_rfc2231_sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
+pub fn encode_rfc2231_sections<'a>(
+    name: &'a str,
+    value: &'a str,
+) -> impl Iterator<Item = String> + 'a {
     let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let width = move |c: char| {
         if u8::try_from(c).is_ok_and(is_literal) {

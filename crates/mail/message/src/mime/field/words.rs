@@ -118,6 +118,23 @@ pub(crate) fn classify_word(word: &[u8], human_readable: bool) -> TokenContent<'
     }
 }
 
+/// Returns the text of an unstructured field value: unfolded, trimmed and with its encoded words
+/// decoded. A word that cannot be decoded is kept. The result may contain control characters.
+pub fn decode_header_text(value: &[u8]) -> String {
+    let (mut text, mut after_encoded) = (String::with_capacity(value.len()), false);
+    for (space, word) in split_words(value.trim_ascii_start()) {
+        let decoded = decode(word);
+        // Whitespace between two encoded words is not part of the text (RFC 2047 section 6.2).
+        if !(after_encoded && decoded.is_some()) {
+            let unfolded = space.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
+            text.extend(unfolded.map(|_| ' '));
+        }
+        after_encoded = decoded.is_some();
+        text += &decoded.unwrap_or_else(|| decode_utf8_or_windows_1252(word));
+    }
+    text
+}
+
 /// Decodes one encoded word, or several that lack the space between them.
 fn decode(word: &[u8]) -> Option<String> {
     let mut rest = word.strip_prefix(b"=?")?.strip_suffix(b"?=")?;
