@@ -9,6 +9,7 @@ use harness::process::node::program;
 
 /// Environment variable that skips tests whose requirements this machine lacks.
 const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
+const HTTP_GUIDE: &str = "docs/guides/http-api.md";
 /// Script prelude for the sandbox, which has loopback networking only, no other processes and a
 /// private `/etc`.
 const SANDBOX_SCRIPT_PRELUDE: &str = r#"
@@ -291,6 +292,52 @@ set +o pipefail
 until_up_is_ready
 until_it_answers sh -c 'postroad upgrade | grep latest'
 {upgrade}{release}"#
+    ));
+}
+
+/// Runs the examples of the HTTP guide after `setup`, which starts a relay and sets `URL` and `KEY`.
+fn run_http_examples(setup: &str) {
+    let [send, raw, batch, cancel, suppress] = [
+        "Send a message",
+        "Send a MIME message",
+        "Send a batch",
+        "Look up or cancel a message",
+        "Manage suppressions",
+    ]
+    .map(|section| shell_blocks(HTTP_GUIDE, section).concat());
+    let log = run_in_sandbox(&format!(
+        "{setup}until_it_answers curl --fail $URL/v1/openapi.json\n\
+         {send}{send}{raw}{batch}{cancel}{suppress}"
+    ));
+    for expected in [
+        r#""duplicate":true"#,
+        r#""field":"/messages/1/to""#,
+        r#""status":"scheduled""#,
+        r#""status":"cancelled""#,
+        r#""suppressions":[{"address":"bob@example.org""#,
+    ] {
+        let was_skipped = log.is_empty();
+        assert!(was_skipped || log.contains(expected), "{expected}\n{log}");
+    }
+}
+
+#[test]
+fn the_http_examples_work_with_dev() {
+    let variables = shell_blocks(HTTP_GUIDE, "Try it locally").concat();
+    run_http_examples(&format!(
+        "postroad dev >lines &\nuntil_it_answers grep ^Web lines\n{variables}"
+    ));
+}
+
+#[test]
+fn the_http_examples_work_with_a_relay() {
+    let pool = first_code_block(HTTP_GUIDE, "yaml\n");
+    let account = shell_blocks(HTTP_GUIDE, "Set up a relay").concat();
+    let domain = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
+        spec: {domain: shop.example, outbound: {dkim: {mode: Off}}}\n";
+    run_http_examples(&format!(
+        "mkdir relay\ncat >relay/relay.yaml <<'YAML'\n{pool}---\n{domain}YAML\n{account}\
+         postroad up -f relay >lines &\nuntil_up_is_ready\n"
     ));
 }
 

@@ -21,6 +21,7 @@ const CRATE_LAYERS: &[&[&str]] = &[
 
 /// Crates that are synchronous and take time, randomness and I/O results as arguments.
 const SANS_IO_CRATES: &[&str] = &[
+    "api",
     "events",
     "key-lifecycle",
     "keys",

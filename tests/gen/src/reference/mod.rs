@@ -24,6 +24,7 @@ pub fn generate_pages(root: &Path) -> Result<Vec<GeneratedFile>> {
         page("commands.md", commands::render_page()),
         page("conditions.md", conditions::render_page()?),
         page("metrics.md", metrics::render_page()),
+        page("openapi.json", api::native::openapi_document().into()),
         page("replies.md", replies::render_page()),
         page("resources.md", resources::render_page()),
     ])

@@ -1,0 +1,219 @@
+//! A message with its envelope, ready for the edge's acceptance path.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use memchr::memmem;
+use message::Mailbox;
+use message::author::parse_address_list;
+use message::header::{HeaderScanner, split_fields};
+use message::labels::Labels;
+use message::limits::HEADER_BYTES_MAX;
+
+use crate::address::Address;
+use crate::error::{ApiError, ErrorKind};
+use crate::limits::RECIPIENTS_MAX;
+
+/// A message to be queued.
+///
+/// The acceptance path treats the content as submitted mail: it adds a missing Date and Message-ID,
+/// removes Bcc and repairs line endings.
+#[derive(Clone, Debug)]
+pub struct Outgoing {
+    /// The envelope sender.
+    pub return_path: Mailbox,
+    /// The field of the request that the envelope sender came from.
+    pub return_path_field: String,
+    /// The field of the request that the From header came from.
+    pub from_field: String,
+    /// The distinct recipients; at least one.
+    pub recipients: Vec<Recipient>,
+    /// The message, in pieces that other messages of the request may share.
+    pub content: Vec<Bytes>,
+    /// Tags and metadata.
+    pub labels: Labels,
+    /// The time before which the message is not sent, in milliseconds since the Unix epoch.
+    pub send_at_ms: Option<u64>,
+}
+
+/// An envelope recipient.
+#[derive(Clone, Debug)]
+pub struct Recipient {
+    /// The address.
+    pub mailbox: Mailbox,
+    /// The field of the request that it came from.
+    pub field: String,
+}
+
+/// The envelope that a request gives for a raw message.
+#[derive(Clone, Debug, Default)]
+pub struct RawEnvelope {
+    /// The envelope sender. Defaults to the address in Sender, or else in From.
+    pub return_path: Option<Address>,
+    /// The recipients. Default to the addresses in To, Cc and Bcc.
+    pub recipients: Vec<Address>,
+    /// The field of the request that holds the message.
+    pub content_field: String,
+}
+
+impl RawEnvelope {
+    /// Returns whether `start` is enough of the message for [`Outgoing::from_raw`].
+    pub fn is_ready(&self, start: &[u8]) -> bool {
+        !start.is_empty()
+            && (self.is_complete()
+                || start.len() > HEADER_BYTES_MAX
+                || memmem::find(start, b"\n\r\n").is_some()
+                || memmem::find(start, b"\n\n").is_some())
+    }
+
+    fn is_complete(&self) -> bool {
+        self.return_path.is_some() && !self.recipients.is_empty()
+    }
+}
+
+impl Outgoing {
+    /// Creates a message from its MIME form, or from the start of one that is streamed.
+    ///
+    /// # Errors
+    /// Fails if the content is empty, or if neither the envelope nor the header has a sender and a
+    /// recipient.
+    pub fn from_raw(content: Bytes, envelope: RawEnvelope) -> Result<Outgoing, ApiError> {
+        let field = envelope.content_field.as_str();
+        if content.is_empty() {
+            return Err(ApiError::invalid("the message is empty").at(field));
+        }
+        let mut scanner = HeaderScanner::default();
+        if !envelope.is_complete() {
+            let too_large = |error| ApiError::new(ErrorKind::TooLarge, error).at(field);
+            scanner.push(&content).map_err(too_large)?;
+        }
+        let header = &content[..scanner.finish().size];
+        let addresses = |name| header_addresses(header, name).map_err(|error| error.at(field));
+        let (return_path, return_path_field) = match envelope.return_path {
+            Some(address) => (address.mailbox, address.field),
+            None => {
+                let mut authors = addresses("Sender")?.into_iter().chain(addresses("From")?);
+                let missing = "the message has no From header with an address; add one";
+                let author = authors.next();
+                let author = author.ok_or_else(|| ApiError::invalid(missing).at(field))?;
+                (author, field.to_owned())
+            }
+        };
+        let given = envelope.recipients.into_iter();
+        let mut recipients: Vec<Recipient> = given.map(Recipient::from).collect();
+        if recipients.is_empty() {
+            for name in ["To", "Cc", "Bcc"] {
+                recipients.extend(addresses(name)?.into_iter().map(|mailbox| Recipient {
+                    mailbox,
+                    field: field.to_owned(),
+                }));
+            }
+        }
+        Ok(Outgoing {
+            return_path,
+            return_path_field,
+            recipients: distinct_recipients(recipients).map_err(|error| error.at(field))?,
+            from_field: envelope.content_field,
+            content: vec![content],
+            labels: Labels::default(),
+            send_at_ms: None,
+        })
+    }
+
+    /// Returns the size of the content in bytes.
+    pub fn size(&self) -> u64 {
+        self.content.iter().map(|piece| piece.len() as u64).sum()
+    }
+}
+
+impl From<Address> for Recipient {
+    fn from(address: Address) -> Recipient {
+        Recipient {
+            mailbox: address.mailbox,
+            field: address.field,
+        }
+    }
+}
+
+/// Removes repeated recipients and checks their number.
+pub(crate) fn distinct_recipients(mut all: Vec<Recipient>) -> Result<Vec<Recipient>, ApiError> {
+    if all.len() > 1 {
+        let mut seen = HashSet::with_capacity(all.len());
+        all.retain(|recipient| seen.insert(recipient.mailbox.clone()));
+    }
+    match all.len() {
+        0 => Err(ApiError::invalid(
+            "the message has no recipient; add a To, Cc or Bcc address",
+        )),
+        1..=RECIPIENTS_MAX => Ok(all),
+        _ => Err(ApiError::invalid(format!(
+            "the message has more than {RECIPIENTS_MAX} recipients; split it"
+        ))),
+    }
+}
+
+/// Returns the addresses in all fields with the given name.
+fn header_addresses(header: &[u8], name: &str) -> Result<Vec<Mailbox>, ApiError> {
+    let fields = split_fields(header).filter(|field| field.has_name(name.as_bytes()));
+    let addresses = fields.flat_map(|field| parse_address_list(field.value));
+    let addresses: Option<Vec<Mailbox>> = addresses.collect();
+    addresses.ok_or_else(|| ApiError::invalid(format!("the {name} header has an invalid address")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MESSAGE: &str = "From: Shop <shop@shop.example>\nTo: a@x.example,\n \
+        \"B, b@y\" <b@x.example>\nCc: team: a@x.example;\nBcc: c@x.example\n\n\
+        To: body@x.example\n";
+
+    fn from_raw(text: &str, envelope: RawEnvelope) -> Result<Outgoing, ApiError> {
+        Outgoing::from_raw(Bytes::copy_from_slice(text.as_bytes()), envelope)
+    }
+
+    fn recipients(outgoing: &Outgoing) -> Vec<String> {
+        let all = outgoing.recipients.iter();
+        all.map(|it| it.mailbox.to_string()).collect()
+    }
+
+    #[test]
+    fn the_header_supplies_only_what_the_envelope_lacks() {
+        let outgoing = from_raw(MESSAGE, RawEnvelope::default()).unwrap();
+        assert_eq!(outgoing.return_path.to_string(), "shop@shop.example");
+        let all = ["a@x.example", "b@x.example", "c@x.example"];
+        assert_eq!(recipients(&outgoing), all);
+        assert_eq!(outgoing.content, [MESSAGE]);
+
+        let envelope = RawEnvelope {
+            recipients: vec![Address::parse("d@x.example", "to").unwrap()],
+            ..RawEnvelope::default()
+        };
+        let outgoing = from_raw(&format!("Sender: s@shop.example\n{MESSAGE}"), envelope).unwrap();
+        assert_eq!(outgoing.return_path.to_string(), "s@shop.example");
+        assert_eq!(recipients(&outgoing), ["d@x.example"]);
+    }
+
+    #[test]
+    fn a_streamed_message_is_ready_when_its_header_has_ended() {
+        let end = MESSAGE.find("\n\n").unwrap() + 2;
+        for length in 0..MESSAGE.len() {
+            let ready = RawEnvelope::default().is_ready(&MESSAGE.as_bytes()[..length]);
+            assert_eq!(ready, length >= end, "{length}");
+        }
+    }
+
+    #[test]
+    fn an_unusable_header_is_refused() {
+        for (text, expected) in [
+            ("", "is empty"),
+            ("To: a@x.example\n\n", "no From"),
+            ("From: a@b\nTo: nobody:;\n\n", "no recipient"),
+            ("From: a@b\nCc: c@d, e@-f\n\n", "the Cc header"),
+            (&"To: a@x.example\n".repeat(20_000), "longer than"),
+        ] {
+            let error = from_raw(text, RawEnvelope::default()).unwrap_err();
+            assert!(error.message.contains(expected), "{error}");
+        }
+    }
+}
