@@ -9,7 +9,7 @@ pub enum ParseError {
     #[error("invalid event ID {0:?}: expected an ID like 3-1207-0")]
     EventId(String),
     /// The text is not the name of a [`Dimension`](crate::ReportDimension).
-    #[error("cannot group a report by {0:?}: expected domain, tenant, class, day or hour")]
+    #[error("cannot group a report by {0:?}: expected domain, tenant, class, tag, day or hour")]
     Dimension(String),
     /// The bytes are not an encoded [`Table`](crate::ReportTable).
     #[error(

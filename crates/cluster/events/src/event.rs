@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use message::Ulid;
 
+use crate::labels::EventLabels;
+
 /// An event's id, identical on every replica. Formatted as `shard-index-number`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Debug)]
 pub struct EventId {
@@ -46,6 +48,8 @@ pub enum EventKind {
     Complained = 12,
     /// A marker for a range of events that are missing from the history.
     Gap = 13,
+    /// The recipient unsubscribed from the message's mail class.
+    Unsubscribed = 14,
 }
 
 /// A history event for one recipient of a message. A `Gap` event, which marks missing
@@ -77,6 +81,16 @@ pub struct Event {
     /// The edge that accepted the message, or the delivery node that made the attempt. May be
     /// empty.
     pub node: Arc<str>,
+    /// The message's tags, metadata and subject. `None` if it has none, or if `tenant` only
+    /// receives the message.
+    pub labels: Option<Arc<EventLabels>>,
+    /// The time before which the message is not sent, in ms since the Unix epoch. 0 if it was not
+    /// scheduled.
+    pub send_at_ms: u64,
+    /// The return path as the client gave it. Empty unless it was rewritten.
+    pub original_sender: Arc<str>,
+    /// The recipient as the client gave it. Empty unless it was rewritten.
+    pub original_recipient: Arc<str>,
     /// Kind-specific details.
     pub detail: EventDetail,
 }
@@ -130,6 +144,8 @@ pub struct DeliveryAttempt {
     pub host: Arc<str>,
     /// The host's IP address and port.
     pub address: Arc<str>,
+    /// The local IP address of the connection. Empty if it is unknown.
+    pub source_address: Arc<str>,
     /// TLS version and verification method, or empty for plaintext.
     pub tls: Arc<str>,
     /// Reply code; 0 without a reply.
@@ -194,6 +210,30 @@ impl Event {
         self.recipient
             .rsplit_once('@')
             .map_or("", |(_, domain)| domain)
+    }
+
+    /// Returns the message's tags.
+    pub fn tags(&self) -> impl Iterator<Item = &str> {
+        self.labels.iter().flat_map(|labels| labels.tags())
+    }
+
+    /// Returns the time from acceptance, or from the send time of scheduled mail, to this event.
+    pub fn latency_ms(&self) -> u64 {
+        self.time_ms
+            .saturating_sub(self.accepted_ms.max(self.send_at_ms))
+    }
+
+    /// Returns true if the event has anything that releases before storage version 6 would drop or
+    /// fail to read.
+    pub fn needs_send_options_version(&self) -> bool {
+        self.kind == EventKind::Unsubscribed
+            || self.labels.is_some()
+            || self.send_at_ms != 0
+            || !self.original_sender.is_empty()
+            || !self.original_recipient.is_empty()
+            || self
+                .attempt()
+                .is_some_and(|it| !it.source_address.is_empty())
     }
 
     /// Returns the delivery attempt that this event records, if any.

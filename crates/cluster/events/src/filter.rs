@@ -20,6 +20,8 @@ pub struct EventFilter {
     pub tenant: Option<String>,
     /// Matches events in any of these mail classes. Empty matches all.
     pub classes: Vec<String>,
+    /// Matches events of messages with exactly this tag.
+    pub tag: Option<String>,
     /// Matches events of any of these kinds. Empty matches all.
     pub kinds: Vec<EventKind>,
     /// Start of the time range, in ms since the Unix epoch.
@@ -46,6 +48,10 @@ impl EventFilter {
                 .tenant
                 .as_deref()
                 .is_none_or(|tenant| tenant == &*event.tenant)
+            && self
+                .tag
+                .as_deref()
+                .is_none_or(|wanted| event.tags().any(|tag| tag == wanted))
             && (self.classes.is_empty()
                 || self
                     .classes
@@ -97,6 +103,7 @@ mod tests {
             recipient: "Bob@else.example".into(),
             message_id: "<A1@shop.example>".into(),
             tenant: "shop".into(),
+            labels: Some(crate::EventLabels::new(["eu", "receipt"], [], "").into()),
             ..Event::default()
         };
         let gap = Event {
@@ -125,6 +132,8 @@ mod tests {
             both
         );
         assert_eq!(check(|f| f.since_ms = 50), both);
+        assert_eq!(check(|f| f.tag = Some("receipt".into())), both);
+        assert_eq!(check(|f| f.tag = Some("Receipt".into())), only_gap);
         assert_eq!(check(|f| f.recipient = Some("@example".into())), only_gap);
         assert_eq!(check(|f| f.tenant = Some("Shop".into())), only_gap);
         assert_eq!(check(|f| f.kinds = vec![EventKind::Bounced]), only_gap);

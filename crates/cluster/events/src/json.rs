@@ -45,11 +45,13 @@ mod tests {
             "id": "0-0-0", "kind": "relayed", "time": "1970-01-01T00:00:01.000Z", "final": true,
             "message": "0".repeat(26), "item": 0, "message_id": null, "recipient": "bob@else.example",
             "sender": "", "tenant": "", "class": "", "accepted_at": null, "node": null,
+            "original_sender": null, "original_recipient": null, "send_at": null, "subject": null,
+            "tags": [], "metadata": {},
         });
         let attempt = json!({
             "number": 1, "host": null, "address": null, "tls": null, "code": 250, "enhanced": null,
             "text": "OK id=1a", "reason": null, "smart_host": true, "provider_id": "1a", "duration_ms": 0,
-            "retry_at": null, "ambiguous": false, "corrects": false,
+            "retry_at": null, "ambiguous": false, "corrects": false, "source_address": null,
         });
         let mut found = event.to_json();
         assert_eq!(
@@ -57,6 +59,26 @@ mod tests {
             Some(attempt)
         );
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn labels_are_a_list_an_object_and_a_string() {
+        let labels = crate::EventLabels::new(["b", "a"], [("order", "7")], "Grüße");
+        let event = Event {
+            labels: Some(labels.into()),
+            send_at_ms: 2_000,
+            ..Event::default()
+        };
+        let found = event.to_json();
+        assert_eq!(
+            json!([
+                found["tags"],
+                found["metadata"],
+                found["subject"],
+                found["send_at"]
+            ]),
+            json!([["b", "a"], { "order": "7" }, "Grüße", "1970-01-01T00:00:02.000Z"])
+        );
     }
 
     #[test]

@@ -32,7 +32,7 @@ impl ReplayedQueueState {
             open.iter().position(|it| *it == event.recipient),
         ) {
             (EventKind::Accepted, _) => open.push(event.recipient.clone()),
-            (EventKind::LateBounce | EventKind::Complained, _) => {}
+            (EventKind::LateBounce | EventKind::Complained | EventKind::Unsubscribed, _) => {}
             (EventKind::Delivered | EventKind::Relayed, _) if corrects => {}
             (_, None) => {
                 return Err(RecipientNotQueuedError {

@@ -1,10 +1,27 @@
-//! Text and numeric conversions for event ids and event kinds.
+//! Text and numeric conversions for event ids, event kinds and queue ids.
 
 use std::fmt;
 use std::str::FromStr;
 
+use message::Ulid;
+
 use crate::error::ParseError;
 use crate::event::{EventId, EventKind};
+use crate::filter::trim_angle_brackets;
+
+/// Parses a queue ID as a client reports it. Nodemailer turns the ID that it gets from the SES API
+/// into `<ID@email.amazonses.com>` or `<ID@REGION.amazonses.com>`.
+pub fn parse_reported_id(text: &str) -> Option<Ulid> {
+    let text = trim_angle_brackets(text).to_ascii_uppercase();
+    let id = match text.split_once('@') {
+        Some((id, domain)) if domain.ends_with(".AMAZONSES.COM") => id,
+        _ => &text,
+    };
+    // The decoder drops the excess bits of a first character above 7.
+    Ulid::from_string(id)
+        .ok()
+        .filter(|ulid| ulid.to_string() == id)
+}
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,6 +60,7 @@ message::named_enum! {
     LateBounce => "late_bounce",
     Complained => "complained",
     Gap => "gap",
+    Unsubscribed => "unsubscribed",
 }
 
 #[cfg(test)]
@@ -80,6 +98,25 @@ mod tests {
         );
         for text in ["", "3-1207", "3-1207-0-1", "a-1-2", "-1-2"] {
             assert!(text.parse::<EventId>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_queue_id_is_recognized_in_nodemailers_form() {
+        let id = Ulid::from_parts(1_800_000_000_000, 77);
+        for text in [
+            id.to_string().to_lowercase(),
+            format!("<{id}@email.amazonses.com>"),
+            format!("{id}@eu-west-1.amazonses.com"),
+        ] {
+            assert_eq!(parse_reported_id(&text), Some(id), "{text}");
+        }
+        for text in [
+            format!("<{id}@shop.example>"),
+            "0100018c-000000@email.amazonses.com".to_owned(),
+            "Z".repeat(26),
+        ] {
+            assert_eq!(parse_reported_id(&text), None, "{text}");
         }
     }
 }

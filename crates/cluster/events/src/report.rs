@@ -1,4 +1,4 @@
-//! Aggregate reports: event counts by domain, tenant, class and time.
+//! Aggregate reports: event counts by domain, tenant, class, tag and time.
 //!
 //! An exact top k across several nodes needs all rows from each node: query each with `top: 0`,
 //! [`ReportTable::merge`] the responses, then call [`ReportTable::sort_and_keep_top_rows`]. If a
@@ -16,6 +16,9 @@ use crate::error::ParseError;
 pub use counts::{CounterId, EventCounts, LatencyHistogram};
 pub use table::ReportTable;
 
+/// The key of the report row that sums a tenant's rarest tags when it has too many.
+pub const OTHER_TAGS_KEY: &str = "(other tags)";
+
 /// What the rows of a report are grouped by.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum ReportDimension {
@@ -25,6 +28,9 @@ pub enum ReportDimension {
     Tenant,
     /// Group by mail class.
     Class,
+    /// Each tag of the message, or an empty text if it has none. An event with several tags counts
+    /// in several rows, but once in the total.
+    Tag,
     /// The event's day in UTC, as `2026-11-03`.
     Day,
     /// The event's hour, as `2026-11-03T14:00:00Z`.
@@ -33,10 +39,11 @@ pub enum ReportDimension {
 
 impl ReportDimension {
     /// Every dimension.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Domain,
         Self::Tenant,
         Self::Class,
+        Self::Tag,
         Self::Day,
         Self::Hour,
     ];
@@ -47,6 +54,7 @@ impl ReportDimension {
             Self::Domain => "domain",
             Self::Tenant => "tenant",
             Self::Class => "class",
+            Self::Tag => "tag",
             Self::Day => "day",
             Self::Hour => "hour",
         }
@@ -82,12 +90,21 @@ pub struct ReportQuery {
     pub domain: Option<String>,
     /// If set, counts only events of this mail class.
     pub class: Option<String>,
+    /// If set, counts only events of messages with exactly this tag.
+    pub tag: Option<String>,
     /// Start of the time range, in ms since the Unix epoch.
     pub since_ms: u64,
     /// End of the time range (exclusive), in ms since the Unix epoch. 0 means no end.
     pub until_ms: u64,
     /// Maximum number of rows to return, largest first. 0 returns all.
     pub top: usize,
+}
+
+impl ReportQuery {
+    /// Returns true if the report groups or filters by tag.
+    pub fn uses_tags(&self) -> bool {
+        self.tag.is_some() || self.group_by.contains(&ReportDimension::Tag)
+    }
 }
 
 /// A hash partition of recipient domains: those whose hash is `index` modulo 2 to the power of

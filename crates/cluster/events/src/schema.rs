@@ -5,8 +5,10 @@ use std::fmt::Display;
 
 use jiff::Timestamp;
 use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::{Value, json};
 
 use crate::event::{Event, EventDetail};
+use crate::labels::EventLabels;
 use message::Reason;
 
 impl Serialize for Event {
@@ -26,6 +28,13 @@ impl Serialize for Event {
             map.serialize_entry("class", &*self.class)?;
             map.serialize_entry("accepted_at", &time_from_unix_ms(self.accepted_ms))?;
             map.serialize_entry("node", &non_empty(&self.node))?;
+            map.serialize_entry("original_recipient", &non_empty(&self.original_recipient))?;
+            SendOptionsJson::new(
+                self.labels.as_deref(),
+                self.send_at_ms,
+                &self.original_sender,
+            )
+            .write_entries(&mut map)?;
         }
         let name = match self.detail {
             EventDetail::None => return map.end(),
@@ -61,6 +70,7 @@ impl Serialize for EventDetail {
                 map.serialize_entry("number", &it.number)?;
                 map.serialize_entry("host", &non_empty(&it.host))?;
                 map.serialize_entry("address", &non_empty(&it.address))?;
+                map.serialize_entry("source_address", &non_empty(&it.source_address))?;
                 map.serialize_entry("tls", &non_empty(&it.tls))?;
                 map.serialize_entry("code", &(it.code != 0).then_some(it.code))?;
                 map.serialize_entry("enhanced", &non_empty(&it.enhanced))?;
@@ -86,6 +96,64 @@ impl Serialize for EventDetail {
             }
         }
         map.end()
+    }
+}
+
+/// The JSON fields for what the submitter chose. Events, timelines and queue listings share them.
+pub struct SendOptionsJson<'a> {
+    labels: Option<&'a EventLabels>,
+    send_at_ms: u64,
+    original_sender: &'a str,
+}
+
+impl<'a> SendOptionsJson<'a> {
+    /// Takes the values as [`Event`] holds them.
+    pub fn new(labels: Option<&'a EventLabels>, send_at_ms: u64, original_sender: &'a str) -> Self {
+        Self {
+            labels,
+            send_at_ms,
+            original_sender,
+        }
+    }
+
+    fn write_entries<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        let subject = self.labels.map(EventLabels::subject).and_then(non_empty);
+        map.serialize_entry("original_sender", &non_empty(self.original_sender))?;
+        map.serialize_entry("send_at", &time_from_unix_ms(self.send_at_ms))?;
+        map.serialize_entry("subject", &subject)?;
+        map.serialize_entry("tags", &Tags(self.labels))?;
+        map.serialize_entry("metadata", &Metadata(self.labels))
+    }
+
+    /// Adds the fields to a JSON object.
+    pub fn add_to(&self, object: &mut Value) {
+        if let (Value::Object(object), Value::Object(fields)) = (object, json!(self)) {
+            object.extend(fields);
+        }
+    }
+}
+
+impl Serialize for SendOptionsJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        self.write_entries(&mut map)?;
+        map.end()
+    }
+}
+
+struct Tags<'a>(Option<&'a EventLabels>);
+
+impl Serialize for Tags<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.into_iter().flat_map(EventLabels::tags))
+    }
+}
+
+struct Metadata<'a>(Option<&'a EventLabels>);
+
+impl Serialize for Metadata<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.into_iter().flat_map(EventLabels::metadata))
     }
 }
 

@@ -1,8 +1,11 @@
 //! Converts events, filters and report queries to and from their wire form.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use crate::{
     AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventDetail, EventFilter,
-    EventId, EventKind, HistoryGap, ParseError, Reason, ReportQuery,
+    EventId, EventKind, EventLabels, HistoryGap, ParseError, Reason, ReportQuery,
 };
 
 use proto::v1::{self, event::Detail as Wire};
@@ -27,9 +30,47 @@ impl From<v1::EventId> for EventId {
     }
 }
 
+/// Converts events for a response. A message's labels are sent once, not with each recipient.
+pub fn encode_events<'a>(events: impl IntoIterator<Item = &'a Event>) -> Vec<v1::Event> {
+    let mut sent = HashMap::new();
+    let encode = |event: &'a Event| match &event.labels {
+        Some(labels) if sent.insert(event.message, labels) == Some(labels) => v1::Event {
+            repeats_labels: true,
+            ..event.to_wire_without_labels()
+        },
+        _ => event.into(),
+    };
+    events.into_iter().map(encode).collect()
+}
+
+/// Reverses [`encode_events`]. The events of a message share their labels.
+pub fn decode_events(events: Vec<v1::Event>) -> Result<Vec<Event>, ParseError> {
+    let mut received: HashMap<ulid::Ulid, Arc<EventLabels>> = HashMap::new();
+    let decode = |wire: v1::Event| {
+        let repeats_labels = wire.repeats_labels;
+        let mut event = Event::try_from(wire)?;
+        if repeats_labels {
+            event.labels = received.get(&event.message).cloned();
+        } else if let Some(labels) = &event.labels {
+            received.insert(event.message, labels.clone());
+        }
+        Ok(event)
+    };
+    events.into_iter().map(decode).collect()
+}
+
 impl From<&Event> for v1::Event {
     fn from(event: &Event) -> Self {
-        let detail = match &event.detail {
+        Self {
+            labels: event.labels.as_deref().map(EventLabels::to_wire),
+            ..event.to_wire_without_labels()
+        }
+    }
+}
+
+impl Event {
+    fn to_wire_without_labels(&self) -> v1::Event {
+        let detail = match &self.detail {
             EventDetail::None => None,
             EventDetail::AcceptanceDetails(it) => Some(Wire::Acceptance(v1::EventAcceptance {
                 size: it.size,
@@ -53,6 +94,7 @@ impl From<&Event> for v1::Event {
                 retry_ms: it.retry_at_ms,
                 ambiguous: it.ambiguous,
                 corrects: it.supersedes_failure,
+                source_address: (*it.source_address).to_owned(),
             })),
             EventDetail::Feedback(it) => Some(Wire::Feedback(v1::EventFeedback {
                 reporter: (*it.reporter).to_owned(),
@@ -70,19 +112,24 @@ impl From<&Event> for v1::Event {
                 reason: reason.to_string(),
             })),
         };
-        Self {
-            id: Some(event.id.into()),
-            kind: event.kind as u32,
-            message: proto::ulid_bytes(event.message),
-            time_ms: event.time_ms,
-            item: event.item,
-            recipient: (*event.recipient).to_owned(),
-            sender: (*event.sender).to_owned(),
-            message_id: (*event.message_id).to_owned(),
-            tenant: (*event.tenant).to_owned(),
-            class: (*event.class).to_owned(),
-            accepted_ms: event.accepted_ms,
-            node: (*event.node).to_owned(),
+        v1::Event {
+            id: Some(self.id.into()),
+            kind: self.kind as u32,
+            message: proto::ulid_bytes(self.message),
+            time_ms: self.time_ms,
+            item: self.item,
+            recipient: (*self.recipient).to_owned(),
+            sender: (*self.sender).to_owned(),
+            message_id: (*self.message_id).to_owned(),
+            tenant: (*self.tenant).to_owned(),
+            class: (*self.class).to_owned(),
+            accepted_ms: self.accepted_ms,
+            node: (*self.node).to_owned(),
+            labels: None,
+            repeats_labels: false,
+            send_at_ms: self.send_at_ms,
+            original_sender: (*self.original_sender).to_owned(),
+            original_recipient: (*self.original_recipient).to_owned(),
             detail,
         }
     }
@@ -116,6 +163,7 @@ impl TryFrom<v1::Event> for Event {
                 retry_at_ms: it.retry_ms,
                 ambiguous: it.ambiguous,
                 supersedes_failure: it.corrects,
+                source_address: it.source_address.into(),
             }),
             Some(Wire::Feedback(it)) => EventDetail::Feedback(BounceOrComplaint {
                 reporter: it.reporter.into(),
@@ -146,6 +194,10 @@ impl TryFrom<v1::Event> for Event {
             class: event.class.into(),
             accepted_ms: event.accepted_ms,
             node: event.node.into(),
+            labels: EventLabels::from_wire(event.labels.as_ref()),
+            send_at_ms: event.send_at_ms,
+            original_sender: event.original_sender.into(),
+            original_recipient: event.original_recipient.into(),
             detail,
         })
     }
@@ -160,6 +212,7 @@ impl From<&EventFilter> for v1::EventFilter {
             sender: filter.sender.clone(),
             tenant: filter.tenant.clone(),
             classes: filter.classes.clone(),
+            tag: filter.tag.clone(),
             kinds: filter.kinds.iter().map(|kind| *kind as u32).collect(),
             since_ms: filter.since_ms,
             until_ms: filter.until_ms,
@@ -178,6 +231,7 @@ impl TryFrom<v1::EventFilter> for EventFilter {
             sender: filter.sender,
             tenant: filter.tenant,
             classes: filter.classes,
+            tag: filter.tag,
             kinds: filter
                 .kinds
                 .into_iter()
@@ -196,6 +250,7 @@ impl From<&ReportQuery> for v1::ReportQuery {
             tenant: query.tenant.clone(),
             domain: query.domain.clone(),
             class: query.class.clone(),
+            tag: query.tag.clone(),
             since_ms: query.since_ms,
             until_ms: query.until_ms,
             top: query.top as u64,
@@ -216,6 +271,7 @@ impl TryFrom<v1::ReportQuery> for ReportQuery {
             tenant: query.tenant,
             domain: query.domain,
             class: query.class,
+            tag: query.tag,
             since_ms: query.since_ms,
             until_ms: query.until_ms,
             top: query.top as usize,
@@ -229,4 +285,30 @@ fn parse_event_kind(number: u32) -> Result<EventKind, ParseError> {
 
 fn parse_queue_id(bytes: &[u8]) -> Result<ulid::Ulid, ParseError> {
     proto::ulid(bytes).ok_or(ParseError::QueueIdLength(bytes.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_has_each_messages_labels_once() {
+        let event = |message: u128, tag: Option<&str>| Event {
+            message: message.into(),
+            labels: tag.map(|tag| EventLabels::new([tag], [("k", "v")], "Hi").into()),
+            send_at_ms: 9,
+            original_sender: "root".into(),
+            original_recipient: "staff@a.example".into(),
+            ..Event::default()
+        };
+        // The third event is for a tenant that only receives message 1.
+        let events = [(1, Some("a")), (2, Some("b")), (1, None), (1, Some("a"))];
+        let events = events.map(|(message, tag)| event(message, tag));
+        let wire = encode_events(&events);
+        assert_eq!(wire.iter().filter(|it| it.labels.is_some()).count(), 2);
+        let decoded = decode_events(wire).unwrap();
+        assert_eq!(decoded, events);
+        let labels = |at: usize| decoded[at].labels.as_ref().unwrap();
+        assert!(Arc::ptr_eq(labels(0), labels(3)));
+    }
 }

@@ -12,7 +12,8 @@ use rpc::client::{RECORDS_MIN_STATE_MACHINE_VERSION, RecordKeyWatch, RecordsClie
 use rpc::{CallError, QueueClient};
 
 use crate::entry::{
-    RECORD_KEY_PREFIX, SuppressionEntry, normalize_address, record_key, whole_domain_pattern,
+    RECORD_KEY_PREFIX, SuppressionEntry, class_record_key, normalize_address, record_key,
+    whole_domain_pattern,
 };
 use crate::key_cache::{CachedKeyPresence, SuppressionKeyCache};
 
@@ -29,7 +30,8 @@ const REJECTED_WATCH_DELAY: Duration = Duration::from_secs(30);
 
 /// A possibly suppressed recipient that must be confirmed with the queue.
 pub struct PendingSuppressionLookup {
-    /// The suppression list keys to look up: the recipient's address, its domain, or both.
+    /// The suppression list keys to look up: the recipient's address, its domain, or both, each for
+    /// all classes or the message's.
     candidates: Vec<CandidateSuppressionKey>,
 }
 
@@ -102,14 +104,14 @@ impl SuppressionChecker {
         }
     }
 
-    /// Checks a recipient against the local cache of suppression keys. Returns `None` if it is not
-    /// suppressed, or else a lookup to confirm with the queue.
+    /// Checks a recipient against the cached keys of entries for all classes. Returns `None` if it
+    /// is not suppressed, or else a lookup to confirm with the queue.
     pub fn check_local_cache(
         &self,
         tenant: &str,
         address: &str,
     ) -> Option<PendingSuppressionLookup> {
-        self.check_cache_tracking_misses(tenant, address, &mut UnlistedKeyHashes::default())
+        self.check_cache_tracking_misses(tenant, address, "", &mut UnlistedKeyHashes::default())
     }
 
     /// Checks a recipient against the local cache of suppression keys, and adds the keys that are
@@ -119,18 +121,26 @@ impl SuppressionChecker {
         &self,
         tenant: &str,
         address: &str,
+        class: &str,
         unlisted: &mut UnlistedKeyHashes,
     ) -> Option<PendingSuppressionLookup> {
         if !self.records.is_supported() {
             return None;
         }
         let address = normalize_address(address).ok()?;
-        let own = (record_key(tenant, &address), false);
-        let domain_key =
-            whole_domain_pattern(&address).map(|domain| (record_key(tenant, &domain), true));
+        let domain = whole_domain_pattern(&address).map(|domain| (domain, true));
+        let keys = std::iter::once((address, false)).chain(domain);
+        let keys = keys.flat_map(|(address, is_domain)| {
+            let key = record_key(tenant, &address);
+            let shard = self.records.known_shard_for(&key);
+            let of_class = (!class.is_empty()).then(|| class_record_key(tenant, &address, class));
+            std::iter::once(key)
+                .chain(of_class)
+                .map(move |key| (shard, key, is_domain))
+        });
         let mut candidates = Vec::new();
-        for (key, is_domain) in std::iter::once(own).chain(domain_key) {
-            let (shard, hash) = (self.records.known_shard_for(&key), self.hash(&key));
+        for (shard, key, is_domain) in keys {
+            let hash = self.hash(&key);
             let (presence, is_listed) = self.with_shard_key_cache(shard, |key_cache| {
                 (key_cache.lookup_presence(hash), key_cache.contains(hash))
             });

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use message::{AddressError, Mailbox};
 use prost::Message;
 use proto::v1;
+use serde_json::{Value, json};
 use unicode_normalization::UnicodeNormalization;
 
 /// Milliseconds in a day.
@@ -13,6 +14,8 @@ pub const DAY_MS: u64 = 86_400_000;
 /// Maximum bytes in a suppression entry's note or actor (creator's name). Equals the queue's limit
 /// for an SMTP reply. Both texts fit in one stored record.
 pub const TEXT_BYTES_MAX: usize = 512;
+/// Separates the address from the class in the key of an entry for one class. No domain has it.
+pub(crate) const CLASS_SEPARATOR: &str = " ";
 /// Maximum bytes in a tenant name, the same as the longest Kubernetes name.
 const TENANT_BYTES_MAX: usize = 253;
 /// The prefix of the record keys of all suppression entries.
@@ -64,6 +67,9 @@ pub struct SuppressionEntry {
     pub tenant: String,
     /// The recipient or `*@DOMAIN`, as [`normalize_address`] returns it.
     pub address: String,
+    /// The only traffic class that is suppressed, as [`normalize_class`] returns it. Empty for all
+    /// classes.
+    pub class: String,
     /// Why the address is suppressed.
     pub cause: SuppressionCause,
     /// The bounce or complaint event that created the entry.
@@ -108,6 +114,11 @@ impl SuppressionEntry {
                 && whole_domain_pattern(address).is_some_and(|it| it == self.address)
     }
 
+    /// Whether the entry applies to mail of this traffic class.
+    pub fn suppresses_class(&self, class: &str) -> bool {
+        self.class.is_empty() || self.class == class
+    }
+
     /// Returns the explanation shown to the sender in the bounce. The note and actor are internal
     /// and omitted.
     pub fn bounce_explanation(&self) -> String {
@@ -130,9 +141,37 @@ impl SuppressionEntry {
         } else {
             "the recipient's address"
         };
+        let class = match self.class.as_str() {
+            "" => String::new(),
+            class => format!(" for {class} mail"),
+        };
         format!(
-            "The message was not sent: {subject} is on the suppression list because {cause}{event}. {end}"
+            "The message was not sent: {subject} is on the suppression list{class} because \
+             {cause}{event}. {end}"
         )
+    }
+
+    /// Returns the entry as `postroad suppress list` prints it.
+    pub fn to_json(&self) -> Value {
+        json!({
+            "tenant": self.tenant,
+            "address": self.address,
+            "class": (!self.class.is_empty()).then_some(&self.class),
+            "cause": self.cause.as_str(),
+            "event_id": self.event.map(|id| id.to_string()),
+            "created": self.created_ms.map(format_rfc3339),
+            "expires": self.expires_ms.map(format_rfc3339),
+            "actor": self.actor,
+            "note": self.note,
+        })
+    }
+
+    /// Returns the position after which [`SuppressionTable::list_page`] continues. It depends only
+    /// on the tenant, address and class.
+    ///
+    /// [`SuppressionTable::list_page`]: crate::SuppressionTable::list_page
+    pub fn cursor(&self) -> String {
+        String::from_utf8_lossy(&self.record_key()[RECORD_KEY_PREFIX.len()..]).into_owned()
     }
 
     /// Whether this entry expires later than `other`.
@@ -141,7 +180,7 @@ impl SuppressionEntry {
     }
 
     pub(crate) fn record_key(&self) -> Bytes {
-        record_key(&self.tenant, &self.address)
+        class_record_key(&self.tenant, &self.address, &self.class)
     }
 
     pub(crate) fn to_record_write(&self, expected: Option<u64>) -> v1::RecordWrite {
@@ -170,6 +209,11 @@ impl SuppressionEntry {
                 .unwrap_or_default(),
         );
         let (tenant, address) = name.split_once('/').unwrap_or_default();
+        let (address, class) = match address.rsplit_once(CLASS_SEPARATOR) {
+            // A quoted local part may contain the separator.
+            Some((address, class)) if !class.contains('@') => (address, class),
+            _ => (address, ""),
+        };
         let stored = StoredEntry::decode(&record.value[..]).unwrap_or_default();
         let cause = SuppressionCause::ALL
             .into_iter()
@@ -177,6 +221,7 @@ impl SuppressionEntry {
         SuppressionEntry {
             tenant: tenant.to_owned(),
             address: address.to_owned(),
+            class: class.to_owned(),
             cause: cause.unwrap_or_default(),
             event: stored.event.and_then(|id| id.parse().ok()),
             actor: stored.actor,
@@ -195,6 +240,15 @@ pub(crate) fn record_key(tenant: &str, address: &str) -> Bytes {
     key.into()
 }
 
+/// Returns the record key of an address's entry for `class`, or for all classes if that is empty.
+/// All entries of an address are in the shard of its [`record_key`], so one call finds them.
+pub(crate) fn class_record_key(tenant: &str, address: &str, class: &str) -> Bytes {
+    match class {
+        "" => record_key(tenant, address),
+        _ => record_key(tenant, &[address, CLASS_SEPARATOR, class].concat()),
+    }
+}
+
 /// Returns the whole-domain pattern `*@DOMAIN` for a normalized address, or `None` if the address
 /// already has that form.
 pub(crate) fn whole_domain_pattern(address: &str) -> Option<String> {
@@ -210,7 +264,7 @@ pub fn auto_suppressible_address(recipient: &str) -> Option<String> {
     (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
 }
 
-/// An invalid address or tenant name for a suppression entry.
+/// An invalid address, tenant or class for a suppression entry.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// The text is not exactly one valid address.
@@ -224,6 +278,9 @@ pub enum EntryError {
     /// The text is not a valid tenant name.
     #[error("invalid tenant {0:?}; specify the namespace of the RelayDomain that sends the mail")]
     Tenant(String),
+    /// The text is not a valid name of a traffic class.
+    #[error("invalid traffic class {0:?}; use up to 63 letters, digits and hyphens, such as bulk")]
+    Class(String),
 }
 
 /// Returns the canonical form of an address: lowercase, NFC, with the domain in A-labels. Accepts
@@ -265,6 +322,15 @@ pub fn normalize_tenant(text: &str) -> Result<String, EntryError> {
         return Err(EntryError::Tenant(sanitize_single_line(name)));
     }
     Ok(name.to_ascii_lowercase())
+}
+
+/// Validates the name of a traffic class and converts it to lowercase.
+///
+/// # Errors
+/// Fails if no traffic class can have this name.
+pub fn normalize_class(text: &str) -> Result<String, EntryError> {
+    resource::parse_dns_label(&text.trim().to_ascii_lowercase())
+        .map_err(|_| EntryError::Class(sanitize_single_line(text)))
 }
 
 /// Converts text to one line without control characters, truncated to [`TEXT_BYTES_MAX`] bytes.
@@ -348,5 +414,46 @@ mod tests {
         assert!(!entry("\"*@b\"@a.example", "ann").covers_whole_domain());
         let quoted = whole_domain_pattern("\"a@b\"@c.example");
         assert_eq!(quoted.as_deref(), Some("*@c.example"));
+    }
+
+    #[test]
+    fn the_key_of_a_class_entry_is_stable_and_unambiguous() {
+        for (address, class, key) in [
+            (
+                "bob@a.example",
+                "bulk",
+                "suppression/shop/bob@a.example bulk",
+            ),
+            (
+                "\"b b\"@a.example",
+                "",
+                "suppression/shop/\"b b\"@a.example",
+            ),
+            (
+                "\"b b\"@a.example",
+                "b",
+                "suppression/shop/\"b b\"@a.example b",
+            ),
+        ] {
+            let entry = SuppressionEntry {
+                tenant: "shop".into(),
+                address: address.into(),
+                class: class.into(),
+                ..SuppressionEntry::default()
+            };
+            let write = entry.to_record_write(None);
+            assert_eq!(write.key, key);
+            let record = v1::Record {
+                key: write.key,
+                ..v1::Record::default()
+            };
+            assert_eq!(SuppressionEntry::from_record(&record), entry);
+        }
+        assert_eq!(normalize_class(" Bulk").unwrap(), "bulk");
+        assert!(
+            ["", "a b", "a@b"]
+                .iter()
+                .all(|it| normalize_class(it).is_err())
+        );
     }
 }

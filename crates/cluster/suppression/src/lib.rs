@@ -22,8 +22,8 @@ pub use checker::{
 };
 pub use entry::{
     AUTOMATIC_ACTOR_NAME, DAY_MS, EntryError, SuppressionCause, SuppressionEntry, TEXT_BYTES_MAX,
-    auto_suppressible_address, format_rfc3339, normalize_address, normalize_tenant,
-    sanitize_single_line,
+    auto_suppressible_address, format_rfc3339, normalize_address, normalize_class,
+    normalize_tenant, sanitize_single_line,
 };
 pub use rule::may_auto_suppress;
 pub use table::{SuppressionTable, apply_bounce_or_complaint};

@@ -93,6 +93,7 @@ pub(crate) fn candidate_entry_for_event(
     Some(SuppressionEntry {
         tenant: normalize_tenant(&event.tenant).ok()?,
         address: auto_suppressible_address(&event.recipient)?,
+        class: String::new(),
         cause,
         event: Some(event.id),
         actor: AUTOMATIC_ACTOR_NAME.to_owned(),

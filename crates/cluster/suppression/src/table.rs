@@ -7,11 +7,15 @@ use events::Event;
 use futures::future::try_join_all;
 use prost::Message;
 use proto::v1;
+use proto::version::SEND_OPTIONS;
 use resource::SuppressionSettings;
 use rpc::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RecordWriteOutcome, RecordsClient};
 use rpc::{CallError, QueueClient};
 
-use crate::entry::{RECORD_KEY_PREFIX, SuppressionEntry, record_key, whole_domain_pattern};
+use crate::entry::{
+    CLASS_SEPARATOR, RECORD_KEY_PREFIX, SuppressionEntry, class_record_key, record_key,
+    whole_domain_pattern,
+};
 use crate::rule::{self, FirstRejection, REJECTION_TTL_MS, SuppressionDecision};
 
 /// Maximum attempts of a conditional write. Each conflict means another writer succeeded, so few
@@ -26,6 +30,7 @@ const CONCURRENT_SHARD_WRITES_MAX: usize = 4;
 pub struct SuppressionTable {
     records: RecordsClient,
     shards: Vec<u32>,
+    supports_classes: bool,
 }
 
 impl SuppressionTable {
@@ -33,45 +38,60 @@ impl SuppressionTable {
     pub async fn open(queue: &QueueClient) -> Result<SuppressionTable, CallError> {
         let records = queue.records_client();
         let shards = records.shard_numbers().await?;
-        Ok(SuppressionTable { records, shards })
+        let supports_classes = queue.current_topology().state_machine() >= SEND_OPTIONS;
+        Ok(SuppressionTable {
+            records,
+            shards,
+            supports_classes,
+        })
     }
 
-    /// Returns the entry that suppresses an address: its own, or else its domain's.
-    pub async fn get(
-        &self,
-        tenant: &str,
-        address: &str,
-    ) -> Result<Option<SuppressionEntry>, CallError> {
-        Ok(self
-            .entries_covering_address(tenant, address)
-            .await?
-            .into_iter()
-            .next())
-    }
-
-    /// Returns all entries that suppress an address: its own, then its domain's.
+    /// Returns all entries that suppress an address in any class: its own, then its domain's.
     pub async fn entries_covering_address(
         &self,
         tenant: &str,
         address: &str,
     ) -> Result<Vec<SuppressionEntry>, CallError> {
-        let mut entries = Vec::from_iter(self.get_exact(tenant, address).await?);
+        let mut entries = self.entries_of_address(tenant, address).await?;
         if let Some(domain) = whole_domain_pattern(address) {
-            let entry = self.get_exact(tenant, &domain).await?;
-            entries.extend(entry.filter(SuppressionEntry::covers_whole_domain));
+            let found = self.entries_of_address(tenant, &domain).await?;
+            entries.extend(
+                found
+                    .into_iter()
+                    .filter(SuppressionEntry::covers_whole_domain),
+            );
         }
         Ok(entries)
     }
 
-    async fn get_exact(
+    /// Returns the address's entry for all classes, and then those for single classes.
+    async fn entries_of_address(
         &self,
         tenant: &str,
         address: &str,
+    ) -> Result<Vec<SuppressionEntry>, CallError> {
+        let mut entries = Vec::from_iter(self.get_exact(tenant, address, "").await?);
+        let prefix = record_key(tenant, &[address, CLASS_SEPARATOR].concat());
+        let shard = self.shard_of_address(tenant, address);
+        let records = self
+            .records
+            .list_by_prefix(shard, prefix, Bytes::new(), RECORDS_PER_PAGE);
+        entries.extend(records.await?.iter().map(SuppressionEntry::from_record));
+        Ok(entries)
+    }
+
+    /// Returns the entry for exactly this address and class. An empty class means the entry for all
+    /// classes.
+    pub async fn get_exact(
+        &self,
+        tenant: &str,
+        address: &str,
+        class: &str,
     ) -> Result<Option<SuppressionEntry>, CallError> {
-        let key = record_key(tenant, address);
+        let keys = vec![class_record_key(tenant, address, class)];
         let found = self
             .records
-            .get(self.records.known_shard_for(&key), vec![key])
+            .get(self.shard_of_address(tenant, address), keys)
             .await?;
         Ok(found
             .iter()
@@ -80,30 +100,53 @@ impl SuppressionTable {
             .map(SuppressionEntry::from_record))
     }
 
-    /// Adds an entry, replacing any existing entry for the address.
+    /// Adds an entry, replacing any existing entry for the address and class.
     pub async fn put(&self, entry: &SuppressionEntry) -> Result<(), CallError> {
-        self.write_one(entry.to_record_write(None)).await
+        self.check_storable(std::slice::from_ref(entry))?;
+        self.write_one(entry, entry.to_record_write(None)).await
     }
 
-    /// Removes the entry of one address, and returns it.
+    /// Removes the entry that [`SuppressionTable::get_exact`] finds, and returns it.
     pub async fn remove(
         &self,
         tenant: &str,
         address: &str,
+        class: &str,
     ) -> Result<Option<SuppressionEntry>, CallError> {
-        let found = self.get_exact(tenant, address).await?;
-        if found.is_some() {
-            self.write_one(v1::RecordWrite {
-                key: record_key(tenant, address),
+        let found = self.get_exact(tenant, address, class).await?;
+        if let Some(entry) = &found {
+            let delete = v1::RecordWrite {
+                key: class_record_key(tenant, address, class),
                 ..Default::default()
-            })
-            .await?;
+            };
+            self.write_one(entry, delete).await?;
         }
         Ok(found)
     }
 
-    async fn write_one(&self, write: v1::RecordWrite) -> Result<(), CallError> {
-        let shard = self.records.known_shard_for(&write.key);
+    /// Fails if an entry is for one class while delivery nodes may run that would ignore it.
+    pub fn check_storable(&self, entries: &[SuppressionEntry]) -> Result<(), CallError> {
+        if self.supports_classes || entries.iter().all(|entry| entry.class.is_empty()) {
+            return Ok(());
+        }
+        Err(CallError::Declined {
+            text: format!(
+                "suppressions for one traffic class need storage version {SEND_OPTIONS}; upgrade \
+                 all nodes and run `postroad upgrade finish`"
+            ),
+        })
+    }
+
+    fn shard_of_address(&self, tenant: &str, address: &str) -> u32 {
+        self.records.known_shard_for(&record_key(tenant, address))
+    }
+
+    async fn write_one(
+        &self,
+        entry: &SuppressionEntry,
+        write: v1::RecordWrite,
+    ) -> Result<(), CallError> {
+        let shard = self.shard_of_address(&entry.tenant, &entry.address);
         self.records.write(shard, vec![write], Vec::new()).await?;
         Ok(())
     }
@@ -142,19 +185,19 @@ impl SuppressionTable {
         Ok(entries)
     }
 
-    /// Returns the entries following the tenant and address in `after`, in key order, and whether
+    /// Returns the entries following a [`SuppressionEntry::cursor`], in key order, and whether
     /// more may follow. Reads at most `per_shard` records from each shard.
     pub async fn list_page(
         &self,
         tenant: Option<&str>,
-        after: Option<(&str, &str)>,
+        after: Option<&str>,
         per_shard: u32,
     ) -> Result<(Vec<SuppressionEntry>, bool), CallError> {
         let prefix = tenant.map_or(Bytes::from(RECORD_KEY_PREFIX), |tenant| {
             record_key(tenant, "")
         });
-        let after = after.map_or(Bytes::new(), |(tenant, address)| {
-            record_key(tenant, address)
+        let after = after.map_or(Bytes::new(), |cursor| {
+            [RECORD_KEY_PREFIX, cursor].concat().into()
         });
         let mut reads = Vec::new();
         for &shard in &self.shards {
@@ -172,10 +215,11 @@ impl SuppressionTable {
     /// count. Keys must be unique. After an error some entries may have been written; the call is
     /// safe to retry.
     pub async fn merge_entries(&self, entries: &[SuppressionEntry]) -> Result<usize, CallError> {
+        self.check_storable(entries)?;
         let mut by_shard: BTreeMap<u32, Vec<&SuppressionEntry>> = BTreeMap::new();
         for entry in entries {
             by_shard
-                .entry(self.records.known_shard_for(&entry.record_key()))
+                .entry(self.shard_of_address(&entry.tenant, &entry.address))
                 .or_default()
                 .push(entry);
         }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use events::Event;
+use events::{Event, EventFilter, EventLabels};
 use proto::v1;
 use rpc::CallError;
 use util::clock::unix_ms;
@@ -19,6 +19,8 @@ use crate::stored::{
 /// A redelivery starts no new HTTP request after this time, because the CLI command is waiting for
 /// the result.
 const REDELIVERY_TIME_MAX: Duration = Duration::from_secs(45);
+/// Events requested to find a message's labels. One would do, but markers for gaps count too.
+const EVENTS_SEARCHED_FOR_LABELS: usize = 32;
 
 /// Why a `postroad webhook` command failed.
 #[derive(Debug, thiserror::Error)]
@@ -104,6 +106,25 @@ async fn send_test_event(endpoint: &Endpoint, node: &str) -> Result<String, Comm
     }
 }
 
+/// Returns the labels of an event's message, unless the history no longer has them.
+async fn labels_from_history(
+    shard: &ShardRecords,
+    event: &Event,
+) -> Result<Option<Arc<EventLabels>>, CommandError> {
+    let filter = EventFilter {
+        message: Some(event.message),
+        tenant: Some(event.tenant.to_string()),
+        kinds: vec![event.kind],
+        ..EventFilter::default()
+    };
+    let found = shard
+        .queue
+        .history()
+        .find_events(&filter, EVENTS_SEARCHED_FOR_LABELS)
+        .await?;
+    Ok(found.into_iter().find_map(|found| found.labels))
+}
+
 /// Sends each dead letter in its own request and deletes the accepted ones.
 async fn redeliver_dead_letters(
     shard: &ShardRecords,
@@ -117,7 +138,11 @@ async fn redeliver_dead_letters(
             return Err(CommandError::TooSlow);
         }
         let event = letter.value.to_event();
-        let events = [Arc::new(event.map_err(CommandError::UnreadableEvent)?)];
+        let mut event = event.map_err(CommandError::UnreadableEvent)?;
+        if letter.value.lacks_labels {
+            event.labels = labels_from_history(shard, &event).await?;
+        }
+        let events = [Arc::new(event)];
         let outcome = endpoint.post_events(&events, rand::random()).await;
         match outcome.verdict {
             ResponseClass::Accepted => shard.write(delete(&letter.key)).await?,

@@ -34,6 +34,8 @@ const PROBE_CANDIDATES_MAX: usize = 100;
 /// Maximum events read ahead to find an event of another message to test the receiver with. One
 /// message with many recipients can fill several batches.
 const READ_AHEAD_MAX: usize = 5_000;
+/// Maximum bytes of tags and metadata in one batch. Web servers accept about 1 MB by default.
+const BATCH_LABEL_BYTES_MAX: usize = 256 << 10;
 
 /// The next action for the task that sends a webhook's events.
 #[derive(PartialEq, Debug)]
@@ -157,7 +159,7 @@ impl Outbox {
                 0 if self.pending.len() < self.limit && now < due => {
                     return SendStep::Wait(Some(due));
                 }
-                0 => self.pending.len().min(self.limit),
+                0 => self.next_batch_len(),
                 suspects => suspects.div_ceil(2),
             };
         }
@@ -227,6 +229,20 @@ impl Outbox {
             ..DeadLetterProbeState::default()
         });
         BACKOFF_MAX
+    }
+
+    /// Returns how many pending events fit into a batch, at least one.
+    fn next_batch_len(&self) -> usize {
+        let mut label_bytes = 0;
+        let fitting = self
+            .pending
+            .iter()
+            .take(self.limit)
+            .take_while(|(_, event)| {
+                label_bytes += event.labels.as_ref().map_or(0, |labels| labels.bytes());
+                label_bytes <= BATCH_LABEL_BYTES_MAX
+            });
+        fitting.count().max(1)
     }
 
     fn remove_finished_batch(&mut self) {

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use events::{Event, EventId};
 use prost::Message;
+use proto::limits::RECORD_VALUE_MAX;
 use proto::v1;
 use rpc::{CallError, QueueClient};
 
@@ -102,9 +103,33 @@ pub struct DeadLetter {
     /// The receiver's last response.
     #[prost(string, tag = "3")]
     pub response: String,
+    /// The event's labels did not fit into the record, so only the history has them.
+    #[prost(bool, tag = "4")]
+    pub lacks_labels: bool,
 }
 
 impl DeadLetter {
+    /// Builds a dead letter that fits into a record. If the texts are too long, this drops the
+    /// labels, then truncates the response, and then drops the event's details.
+    pub(crate) fn new(event: &Event, time_ms: u64, response: String) -> DeadLetter {
+        let mut letter = DeadLetter {
+            event: Some(event.into()),
+            time_ms,
+            response,
+            lacks_labels: false,
+        };
+        while letter.encoded_len() > RECORD_VALUE_MAX {
+            let event = letter.event.get_or_insert_default();
+            if event.labels.take().is_some() {
+                letter.lacks_labels = true;
+            } else if letter.response.pop().is_none() {
+                event.detail = None;
+                break;
+            }
+        }
+        letter
+    }
+
     /// Decodes the event. Fails if this version cannot read it.
     pub fn to_event(&self) -> Result<Event, events::ParseError> {
         Event::try_from(self.event.clone().unwrap_or_default())
@@ -256,4 +281,29 @@ fn decode<T: Message + Default>(record: v1::Record) -> Result<StoredRecord<T>, C
         revision: record.revision,
         expires_ms: record.expires_ms,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use events::EventLabels;
+
+    use super::*;
+
+    #[test]
+    fn a_dead_letter_drops_only_labels_that_do_not_fit() {
+        for (value_bytes, lacks_labels) in [(100, false), (RECORD_VALUE_MAX, true)] {
+            let value = "v".repeat(value_bytes);
+            let event = Event {
+                labels: Some(EventLabels::new([], [("k", &*value)], "").into()),
+                ..Event::default()
+            };
+            let letter = DeadLetter::new(&event, 1, "HTTP 400".into());
+            assert!(letter.encoded_len() <= RECORD_VALUE_MAX);
+            assert_eq!(
+                (letter.lacks_labels, &*letter.response),
+                (lacks_labels, "HTTP 400")
+            );
+            assert_eq!(letter.to_event().unwrap().labels.is_none(), lacks_labels);
+        }
+    }
 }

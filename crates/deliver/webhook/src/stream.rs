@@ -3,10 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use events::{Event, EventDetail, EventFilter, EventId};
-use prost::Message;
-use proto::limits::RECORD_VALUE_MAX;
-use proto::v1;
+use events::{Event, EventFilter, EventId};
 use rpc::CallError;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
@@ -187,22 +184,7 @@ impl WebhookSendTask {
             );
             return Err(CallError::Declined { text });
         }
-        let mut letter = DeadLetter {
-            event: Some(event.into()),
-            time_ms: unix_ms(),
-            response: self.progress.borrow().problem.clone(),
-        };
-        // Only extremely long texts overflow a record. Truncate the response first, then drop the
-        // event's details.
-        while letter.encoded_len() > RECORD_VALUE_MAX {
-            if letter.response.pop().is_none() {
-                letter.event = Some(v1::Event::from(&Event {
-                    detail: EventDetail::None,
-                    ..event.clone()
-                }));
-                break;
-            }
-        }
+        let letter = DeadLetter::new(event, unix_ms(), self.progress.borrow().problem.clone());
         self.shard
             .write(put_record_write(
                 &key,

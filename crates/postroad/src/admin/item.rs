@@ -2,12 +2,17 @@
 
 use std::collections::HashMap;
 
+use events::EventLabels;
+pub use events::queued::{attempt_count, is_scheduled, next_attempt_unix_ms};
+use events::text::format_subject_and_tags;
+use proto::ulid;
 use proto::v1::{ItemRef, ItemSummary};
-use proto::{WAITING_FOR_LIMIT, ulid};
 use serde_json::{Value, json};
+use util::clock::unix_ms;
 
 use crate::admin::table::{
-    format_relative_time, format_size, format_time_span, sanitize_for_terminal, truncate_text,
+    format_relative_time, format_size, format_time_span, sanitize_for_terminal, table,
+    truncate_text,
 };
 
 /// Column headings for the queue item table whose rows [`table_row`] builds.
@@ -27,7 +32,7 @@ pub fn table_row(item: &ItemSummary, now: u64) -> Vec<String> {
     vec![
         format_message_id(item.item.as_ref()),
         format_item_number(item.item.as_ref()),
-        item.state.clone(),
+        state_name(item, now).to_owned(),
         due,
         format_time_span(now.saturating_sub(item.arrived_ms)),
         attempt_count(item).to_string(),
@@ -46,25 +51,17 @@ pub fn to_json(item: &ItemSummary) -> Value {
         stored if !stored.is_empty() && item.limit.is_empty() => stored.to_owned(),
         _ => reason(item),
     };
+    let labels = item.labels.as_ref();
     json!({
         "message": format_message_id(item.item.as_ref()), "item": item.item.as_ref().map_or(0, |i| i.number),
         "destination": item.destination, "state": item.state, "tenant": item.tenant, "class": item.class,
         "return_path": item.return_path, "size": item.size, "arrived_ms": item.arrived_ms, "due_ms": next_attempt_unix_ms(item),
         "expires_ms": item.expires_ms, "attempts": attempt_count(item), "unreached": item.unreached, "reason": explain_state,
         "recipients": item.recipients, "recipients_total": recipient_count(item), "node": item.node,
+        "send_at_ms": (item.send_at_ms != 0).then_some(item.send_at_ms),
+        "subject": labels.map(|it| &it.subject).filter(|it| !it.is_empty()),
+        "tags": labels.map_or(&[][..], |it| &it.tags),
     })
-}
-
-/// Returns the time of the item's next attempt, which is no earlier than the end of any backoff
-/// from its hosts.
-pub fn next_attempt_unix_ms(item: &ItemSummary) -> u64 {
-    item.due_ms.max(item.paused_until_ms)
-}
-
-/// Returns the number of known attempts: those that offered the message to a host, plus later ones
-/// in which no host accepted a session.
-pub fn attempt_count(item: &ItemSummary) -> u32 {
-    item.attempts.saturating_add(item.unreached)
 }
 
 /// Copies a known rate limit to untried items with the same destination, tenant, class and sender
@@ -94,36 +91,42 @@ pub fn copy_rate_limits_to_untried_items(items: &mut [ItemSummary]) {
 
 /// Explains the item's current state. Never empty.
 pub fn reason(item: &ItemSummary) -> String {
-    match (item.state.as_str(), item.reason.as_str()) {
-        ("Waiting", "") if !item.limit.is_empty() => format!("{WAITING_FOR_LIMIT}{}", item.limit),
-        ("Waiting", before) if !item.limit.is_empty() => {
-            format!("{WAITING_FOR_LIMIT}{}; previously: {before}", item.limit)
-        }
-        ("Leased", before) => {
-            let node = match item.node.as_str() {
-                "" => "a delivery node",
-                node => node,
-            };
-            match before {
-                "" => format!("being delivered by {node}"),
-                before => format!("being delivered by {node}; previously: {before}"),
-            }
-        }
-        // The queue's state machine writes the reason "lost attempts" when delivery attempts
-        // repeatedly end without a result.
-        ("Held", "lost attempts") => {
-            "put on hold automatically because delivery nodes repeatedly stopped while delivering \
-             this item"
-                .into()
-        }
-        ("Held", "") => "held".into(),
-        ("Waiting", "") if !item.paused.is_empty() => {
-            format!("all mail for this destination is waiting: {}", item.paused)
-        }
-        (_, "") if attempt_count(item) == 0 => "not tried yet".into(),
-        (_, "") => "no reason was recorded for the last attempt".into(),
-        (_, explain_state) => explain_state.to_owned(),
+    events::queued::reason(item, unix_ms())
+}
+
+/// Returns the item's state for display. The queue counts a scheduled item as waiting.
+pub fn state_name(item: &ItemSummary, now: u64) -> &str {
+    if is_scheduled(item, now) {
+        "Scheduled"
+    } else {
+        &item.state
     }
+}
+
+/// Formats the subject and tags of a listed item. Empty if it has neither.
+pub fn subject_and_tags(item: &ItemSummary) -> String {
+    let labels = EventLabels::from_wire(item.labels.as_ref());
+    labels
+        .as_deref()
+        .map(format_subject_and_tags)
+        .unwrap_or_default()
+}
+
+/// Formats the items as a table. It has a column for subjects and tags only if an item has some.
+pub fn format_table(items: &[ItemSummary], now: u64) -> String {
+    let labels: Vec<String> = items.iter().map(subject_and_tags).collect();
+    let mut columns = ITEM_TABLE_COLUMNS.to_vec();
+    let mut rows: Vec<_> = items.iter().map(|item| table_row(item, now)).collect();
+    if labels.iter().any(|text| !text.is_empty()) {
+        columns.push("SUBJECT AND TAGS");
+        for (row, text) in rows.iter_mut().zip(labels) {
+            row.push(truncate_text(
+                &sanitize_for_terminal(&text),
+                REASON_CHARS_MAX,
+            ));
+        }
+    }
+    table(&columns, &rows)
 }
 
 fn recipient_count(item: &ItemSummary) -> usize {
@@ -262,5 +265,17 @@ mod tests {
         };
         assert_eq!(to(&item), "r0@a.example and 99 more");
         assert_eq!(to_json(&item)["recipients_total"], 100);
+    }
+
+    #[test]
+    fn an_item_is_scheduled_only_until_its_send_time() {
+        let item = ItemSummary {
+            send_at_ms: 4_102_444_800_000,
+            ..sample_item("Waiting", "")
+        };
+        let shown = table_row(&item, 0);
+        assert_eq!(shown[2], "Scheduled");
+        assert_eq!(shown[9], "scheduled for 2100-01-01T00:00:00Z");
+        assert_eq!(state_name(&item, item.send_at_ms), "Waiting");
     }
 }

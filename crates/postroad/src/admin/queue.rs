@@ -90,15 +90,10 @@ async fn list_items(settings: settings::List) -> Result<(), Failure> {
         print_json(&json!({ "items": items, "more": more }));
         return Ok(());
     }
-    let now = unix_ms();
-    let rows: Vec<Vec<String>> = items
-        .iter()
-        .map(|item| item::table_row(item, now))
-        .collect();
-    if rows.is_empty() {
+    if items.is_empty() {
         eprintln!("no matching queue items found");
     }
-    print!("{}", table(&item::ITEM_TABLE_COLUMNS, &rows));
+    print!("{}", item::format_table(&items, unix_ms()));
     if more {
         println!("more items match; increase --limit to show them");
     }

@@ -8,6 +8,7 @@ use suppression::{
 };
 use util::clock::unix_ms;
 
+use super::history::text::non_empty_or;
 use super::progress::ProgressLine;
 use super::suppress_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
 use super::table::{sanitize_for_terminal, table, truncate_text};
@@ -59,6 +60,10 @@ async fn list_entries(flags: List) -> Result<(), Failure> {
                 .as_ref()
                 .is_none_or(|address| entry.suppresses_address(address))
             && flags
+                .class
+                .as_ref()
+                .is_none_or(|class| entry.suppresses_class(class))
+            && flags
                 .cause
                 .is_none_or(|flag| entry.cause == cause_from_flag(flag))
     };
@@ -109,6 +114,7 @@ async fn add_entries(flags: Add) -> Result<(), Failure> {
     let now = unix_ms();
     let common = SuppressionEntry {
         tenant: selected_tenant(&flags.target)?,
+        class: flags.class.unwrap_or_default(),
         cause: cause_from_flag(flags.cause),
         actor: author_name(),
         note: sanitize_single_line(note),
@@ -151,9 +157,10 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
     let tenant = selected_tenant(&flags.target)?;
     let addresses = normalize_address_args(&flags.addresses)?;
     let (client, lists) = open(&flags.target).await?;
+    let class = flags.class.as_deref().unwrap_or_default();
     let (mut removed, mut missing) = (Vec::new(), Vec::new());
     for address in &addresses {
-        match lists.remove(&tenant, address).await? {
+        match lists.remove(&tenant, address, class).await? {
             Some(entry) => removed.push(entry),
             None => missing.push(address),
         }
@@ -164,10 +171,19 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
             .warn_about_unknown_tenants([tenant.as_str()]);
     }
     for address in &addresses {
-        if let Some(entry) = lists.get(&tenant, address).await? {
+        let left = lists.entries_covering_address(&tenant, address).await?;
+        for entry in left
+            .iter()
+            .filter(|it| class.is_empty() || it.suppresses_class(class))
+        {
+            let flag = match entry.class.as_str() {
+                "" if class.is_empty() => String::new(),
+                "" => " without --class".to_owned(),
+                other => format!(" with --class {}", sanitize_for_terminal(other)),
+            };
             eprintln!(
                 "postroad: warning: {} is still suppressed by the entry '{}'; remove that entry \
-                 too",
+                 too{flag}",
                 sanitize_for_terminal(address),
                 sanitize_for_terminal(&entry.address)
             );
@@ -182,8 +198,13 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
     }
     for address in missing {
         println!(
-            "{} is not on the suppression list of tenant {tenant}.",
-            sanitize_for_terminal(address)
+            "{} is not on the suppression list of tenant {tenant}{}.",
+            sanitize_for_terminal(address),
+            flags
+                .class
+                .as_ref()
+                .map(|class| format!(" for the class {class}"))
+                .unwrap_or_default()
         );
     }
     Ok(())
@@ -249,6 +270,7 @@ async fn merge_with_progress(
         }
     }
     let lists = SuppressionTable::open(client).await?;
+    lists.check_storable(entries)?;
     ClusterConfigStatus::fetch(client)
         .await
         .check_entries_can_take_effect(entries)?;
@@ -338,24 +360,13 @@ fn cause_from_flag(flag: CauseFlag) -> SuppressionCause {
 }
 
 fn to_json(entries: &[SuppressionEntry]) -> Vec<Value> {
-    let one = |entry: &SuppressionEntry| {
-        json!({
-            "tenant": entry.tenant,
-            "address": entry.address,
-            "cause": entry.cause.as_str(),
-            "event_id": entry.event.map(|id| id.to_string()),
-            "created": entry.created_ms.map(format_rfc3339),
-            "expires": entry.expires_ms.map(format_rfc3339),
-            "actor": entry.actor,
-            "note": entry.note,
-        })
-    };
-    entries.iter().map(one).collect()
+    entries.iter().map(SuppressionEntry::to_json).collect()
 }
 
 fn to_table(entries: &[SuppressionEntry]) -> String {
+    let has_classes = entries.iter().any(|entry| !entry.class.is_empty());
     let row = |entry: &SuppressionEntry| {
-        vec![
+        let mut cells = vec![
             sanitize_for_terminal(&entry.tenant),
             sanitize_for_terminal(&entry.address),
             entry.cause.as_str().to_owned(),
@@ -364,10 +375,17 @@ fn to_table(entries: &[SuppressionEntry]) -> String {
             entry.expires_ms.map_or("never".to_owned(), format_rfc3339),
             sanitize_for_terminal(&entry.actor),
             truncate_text(&sanitize_for_terminal(&entry.note), NOTE_CHARS_MAX),
-        ]
+        ];
+        if has_classes {
+            cells.insert(2, sanitize_for_terminal(non_empty_or(&entry.class, "all")));
+        }
+        cells
     };
-    let heading = [
+    let mut heading = vec![
         "TENANT", "ADDRESS", "CAUSE", "EVENT", "CREATED", "EXPIRES", "ACTOR", "NOTE",
     ];
+    if has_classes {
+        heading.insert(2, "CLASS");
+    }
     table(&heading, &entries.iter().map(row).collect::<Vec<_>>())
 }

@@ -1,5 +1,7 @@
 //! Formats tables, times and sizes for terminal output.
 
+pub use events::text::format_time_span;
+
 /// Formats rows under a heading, in aligned columns separated by two spaces.
 pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = heading.iter().map(|text| text.chars().count()).collect();
@@ -20,18 +22,6 @@ pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
         text.push('\n');
     }
     text
-}
-
-/// Formats a duration in its two largest units: `3d 4h`, `12m 5s`, `8s`.
-pub fn format_time_span(ms: u64) -> String {
-    let seconds = ms / 1000;
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds}s"),
-        (0, 0, minutes) => format!("{minutes}m {}s", seconds % 60),
-        (0, hours, minutes) => format!("{hours}h {minutes}m"),
-        (days, hours, _) => format!("{days}d {hours}h"),
-    }
 }
 
 /// Formats a time relative to now: `in 5m 0s`, `3s ago`.

@@ -199,8 +199,12 @@ async fn apply_action_form(console: &ConsoleState, params: &FormParams) -> Resul
         Some(Ok(id)) => format!("/messages/{id}"),
         _ => "/queue".to_owned(),
     };
+    let scheduled = match answer.scheduled {
+        0 => String::new(),
+        count => format!("&scheduled={count}"),
+    };
     Ok(format!(
-        "{path}?did={}&done={}&marked={}&missing={}",
+        "{path}?did={}&done={}&marked={}&missing={}{scheduled}",
         action_wording(action).verb,
         answer.done + returned,
         answer.marked.saturating_sub(returned),
@@ -215,8 +219,9 @@ pub(super) fn outcome_notice(params: &FormParams) -> Markup {
     };
     let number = |name: &str| params.get(name).and_then(|text| text.parse::<u64>().ok());
     let [done, marked, missing] = ["done", "marked", "missing"].map(|it| number(it).unwrap_or(0));
+    let scheduled = number("scheduled").unwrap_or(0);
     let words = action_wording(action);
-    let tone = if marked == 0 && missing == 0 {
+    let tone = if marked == 0 && missing == 0 && scheduled == 0 {
         StatusTone::Good
     } else {
         StatusTone::Warn
@@ -227,6 +232,9 @@ pub(super) fn outcome_notice(params: &FormParams) -> Markup {
             p { (pluralize(marked, "item")) " currently in a delivery attempt: " (words.in_delivery) "." }
         }
         @if missing > 0 { p { (pluralize(missing, "item")) " unchanged: " (words.unaffected) "." } }
+        @if scheduled > 0 {
+            p { (pluralize(scheduled, "item")) " unchanged: scheduled for a later time." }
+        }
     };
     web::notice(tone, text)
 }

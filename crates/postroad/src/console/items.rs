@@ -39,6 +39,15 @@ pub(super) fn parse_item_id(text: &str) -> Option<ItemRef> {
     })
 }
 
+/// Returns the filter for samples of the oldest mail, where mail that waits for its send time would
+/// hide mail that is late.
+pub(super) fn without_scheduled_mail() -> ItemFilter {
+    ItemFilter {
+        skips_scheduled: true,
+        ..ItemFilter::default()
+    }
+}
+
 /// Returns up to `limit` items after `after`. Filters are not indexed, so the search also stops
 /// when `budget` has elapsed. Every shard is queried at least once.
 pub(super) async fn find_item_page(
@@ -112,8 +121,11 @@ pub(super) fn table(label: &str, items: &[ItemSummary], now: u64) -> Markup {
                     @let id = item::format_message_id(one.item.as_ref());
                     a href={ "/messages/" (id) } { (item::to(one)) }
                     small { "from " (item::sender(&one.return_path)) }
+                    @if one.labels.is_some() {
+                        small { (truncate_text(&item::subject_and_tags(one), REASON_CHARS_MAX)) }
+                    }
                 }
-                td { (status_badge(&one.state)) }
+                td { (status_badge(item::state_name(one, now))) }
                 td { (web::time(one.arrived_ms, now)) }
                 td { (render_next_attempt(one, now)) }
                 td.num { (item::attempt_count(one)) }

@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use events::{Event, EventDetail, EventFilter};
+use events::{Event, EventDetail, EventFilter, Timeline};
 use futures::future::join;
 use maud::{Markup, html};
 use proto::Ulid;
@@ -15,7 +15,7 @@ use web::{FormParams, Page, StatusTone};
 use super::page::{self, capitalized, status_badge};
 use super::{ConsoleState, actions, items, source};
 use crate::admin::history::text::{format_event_detail, non_empty_or};
-use crate::admin::history::timeline::{Timeline, connection_details};
+use crate::admin::history::timeline::connection_details;
 use crate::admin::item;
 use crate::admin::table::format_size;
 use crate::failure::Failure;
@@ -53,16 +53,21 @@ async fn fetch_message_trace(
         (Ok(shown), Err(failure)) => (shown, Vec::new(), Some(failure)),
         // If the queue did not respond, use the history only if it is complete. Otherwise a
         // recipient that is still queued would be shown as gone.
-        (Err(failure), Ok(events)) if Timeline::new(message, events.clone()).is_complete() => {
+        (Err(failure), Ok(events))
+            if Timeline::new(message, events.clone(), HISTORY_EVENTS_MAX).is_complete() =>
+        {
             (ShowResponse::default(), events, Some(failure))
         }
         (Err(failure), _) => return Err(failure),
     };
-    let fetch_and_render_timeline =
-        Timeline::new(message, events).with_queue_state(&shown, &filter);
+    let timeline = Timeline::new(message, events, HISTORY_EVENTS_MAX).with_queue_state(
+        &shown,
+        &filter,
+        unix_ms(),
+    );
     Ok(MessageTrace {
         queue_state: shown,
-        timeline: fetch_and_render_timeline,
+        timeline,
         failure,
     })
 }
@@ -136,8 +141,7 @@ fn render_unknown_message() -> Markup {
 }
 
 fn facts(id: &str, trace: &MessageTrace, now: u64) -> Markup {
-    let traces = trace.timeline.recipient_traces();
-    let event = traces.iter().find_map(|one| one.events.first());
+    let event = trace.timeline.first_event();
     let waiting = trace.queue_state.items.first();
     let of_event = event.map(|it| (&*it.sender, &*it.tenant, &*it.class, it.accepted_ms));
     let of_item = waiting.map(|it| {
@@ -161,6 +165,7 @@ fn facts(id: &str, trace: &MessageTrace, now: u64) -> Markup {
                 dt { "Class" } dd { (class) }
                 dt { "Accepted" } dd { (web::time(accepted_ms, now)) }
             }
+            (render_send_options(&trace.timeline, now))
             @if let Some(event) = event {
                 dt { "Message-ID" } dd { (non_empty_or(&event.message_id, "None")) }
             }
@@ -176,15 +181,43 @@ fn facts(id: &str, trace: &MessageTrace, now: u64) -> Markup {
     }
 }
 
+/// Renders the entries of the list of facts for what the submitter chose.
+fn render_send_options(timeline: &Timeline, now: u64) -> Markup {
+    html! {
+        @if !timeline.original_sender.is_empty() {
+            dt { "Originally from" } dd { (&*timeline.original_sender) }
+        }
+        @if timeline.send_at_ms != 0 {
+            dt { "Send time" } dd { (web::time(timeline.send_at_ms, now)) }
+        }
+        @if let Some(labels) = &timeline.labels {
+            @if !labels.subject().is_empty() { dt { "Subject" } dd { (labels.subject()) } }
+            @if labels.tags().next().is_some() {
+                dt { "Tags" }
+                dd {
+                    @for (at, tag) in labels.tags().enumerate() {
+                        @if at > 0 { ", " }
+                        a href=(web::url_with_query("/messages", &[("tag", tag)])) { (tag) }
+                    }
+                }
+            }
+            @if labels.metadata().next().is_some() {
+                dt { "Metadata" }
+                dd { @for (key, value) in labels.metadata() { div { (key) " = " (value) } } }
+            }
+        }
+    }
+}
+
 fn render_queued_items(id: &str, all: &[ItemSummary], now: u64) -> Markup {
     let rows = html! {
         @for one in all {
             tr {
                 td { (item::to(one)) }
-                td { (status_badge(&one.state)) }
+                td { (status_badge(item::state_name(one, now))) }
                 td { (items::render_next_attempt(one, now)) }
                 td.wide { (item::reason(one)) }
-                td.num { @if one.state != "Settled" { (render_item_action_buttons(id, one)) } }
+                td.num { @if one.state != "Settled" { (render_item_action_buttons(id, one, now)) } }
             }
         }
     };
@@ -195,7 +228,7 @@ fn render_queued_items(id: &str, all: &[ItemSummary], now: u64) -> Markup {
     )
 }
 
-fn render_item_action_buttons(id: &str, one: &ItemSummary) -> Markup {
+fn render_item_action_buttons(id: &str, one: &ItemSummary, now: u64) -> Markup {
     let name = one.item.as_ref().map_or_else(|| id.to_owned(), items::name);
     let target = web::url_with_query(
         "/queue/confirm",
@@ -207,7 +240,9 @@ fn render_item_action_buttons(id: &str, one: &ItemSummary) -> Markup {
             @if one.state == "Held" {
                 button name="action" value="release" { "Release" }
             } @else {
-                button name="action" value="retry" { "Retry now" } " "
+                @if !item::is_scheduled(one, now) {
+                    button name="action" value="retry" { "Retry now" } " "
+                }
                 button name="action" value="hold" { "Hold" }
             }
         }
@@ -249,6 +284,10 @@ fn render_event(event: &Event, now: u64) -> Markup {
         ("Node", &*event.node),
         ("Host", host),
         ("Address", address),
+        (
+            "Source address",
+            event.attempt().map_or("", |it| &it.source_address),
+        ),
         ("TLS", tls),
         ("Took", took.as_str()),
     ];
@@ -272,7 +311,7 @@ fn render_event(event: &Event, now: u64) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    use events::{DeliveryAttempt, EventKind};
+    use events::{DeliveryAttempt, EventKind, EventLabels};
 
     use super::*;
 
@@ -303,6 +342,7 @@ mod tests {
                     state: state.into(),
                     ..ItemSummary::default()
                 },
+                0,
             )
             .0
         };
@@ -310,5 +350,22 @@ mod tests {
         assert!(held.contains("Release") && !held.contains("Retry"));
         assert!(waiting.contains("Retry") && !waiting.contains("Release"));
         assert!(waiting.contains("/queue/confirm?action=drop&amp;message=ID"));
+    }
+
+    #[test]
+    fn labels_are_shown_as_text() {
+        let labels = EventLabels::new(["<i>&x=1"], [("<u>", "<s>")], "<b>Hi");
+        let event = Event {
+            labels: Some(labels.into()),
+            ..Event::default()
+        };
+        let text = render_send_options(&Timeline::new(Ulid::nil(), vec![event], 9), 0).0;
+        for part in [
+            "&lt;b&gt;Hi",
+            "?tag=%3Ci%3E%26x%3D1",
+            "&lt;u&gt; = &lt;s&gt;",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
     }
 }

@@ -20,11 +20,11 @@ use super::{ConsoleState, refresh};
 use crate::admin::history::{self, text};
 use crate::admin::table::truncate_text;
 use crate::failure::Failure;
-use crate::settings::MessageSelector;
 use crate::settings::history::{Log, Search};
 
-const SEARCH_FORM_FIELDS: [&str; 7] =
-    ["q", "result", "domain", "tenant", "class", "since", "until"];
+const SEARCH_FORM_FIELDS: [&str; 8] = [
+    "q", "result", "domain", "tenant", "class", "tag", "since", "until",
+];
 const EVENTS_PER_PAGE: usize = 50;
 /// Number of events requested beyond the cursor. More than a page, because markers for gaps in the
 /// history count towards the limit.
@@ -62,10 +62,13 @@ struct EventPage {
 pub(super) async fn show_event_search(State(console): State<ConsoleState>, uri: Uri) -> Response {
     let params = FormParams::from_uri(&uri);
     let query = params.get("q").map(events::trim_angle_brackets);
-    if let Some(Ok(named)) = query.map(str::parse::<MessageSelector>) {
-        return Redirect::to(&format!("/messages/{}", named.message)).into_response();
+    if let Some(message) = query.and_then(history::trace::parse_queue_id) {
+        return Redirect::to(&format!("/messages/{message}")).into_response();
     }
-    let flags = FormFlags::from_params(&params, &["result", "tenant", "class", "since", "until"]);
+    let flags = FormFlags::from_params(
+        &params,
+        &["result", "tenant", "class", "tag", "since", "until"],
+    );
     let domain = params
         .get("domain")
         .map(|it| format!("@{}", it.trim_start_matches('@')));
@@ -230,6 +233,7 @@ fn form(params: &FormParams, is_filtered: bool) -> Markup {
                 (text_field(params, "domain", "Recipient domain", "any"))
                 (text_field(params, "tenant", "Tenant", "any"))
                 (text_field(params, "class", "Class", "any"))
+                (text_field(params, "tag", "Tag", "any"))
                 (text_field(params, "since", "Since", "2d or a date"))
                 (text_field(params, "until", "Until", "now"))
             }
@@ -255,6 +259,9 @@ fn render_results(found: &EventPage, params: &FormParams, is_filtered: bool) -> 
                         (text::non_empty_or(&event.recipient, "(no recipient)"))
                     }
                     small { "from " (text::non_empty_or(&event.sender, "<>")) }
+                    @if let Some(labels) = &event.labels {
+                        small { (truncate_text(&text::format_subject_and_tags(labels), REASON_CHARS_MAX)) }
+                    }
                 }
                 td { (status_badge(event.kind.as_str())) }
                 td { (web::time(event.time_ms, now)) }

@@ -10,7 +10,7 @@ use axum::response::Response;
 use events::{EventCounts, EventKind, ReportDimension, ReportQuery, ReportTable};
 use futures::future::join5;
 use maud::{Markup, html};
-use proto::v1::{ItemFilter, ItemSummary};
+use proto::v1::ItemSummary;
 use rpc::client::{QueueSummary, SummaryCompleteness};
 use util::clock::unix_ms;
 use web::{BarGroup, Page, Series, StatusTone};
@@ -71,12 +71,12 @@ pub(super) async fn show_overview(
         since_ms,
         ..ReportQuery::default()
     };
-    let (client, everything) = (&console.client, ItemFilter::default());
+    let (client, unscheduled) = (&console.client, items::without_scheduled_mail());
     let (admin, history) = (client.admin_client(), client.history());
     let summary = admin.queue_summary_with_time_budget(None, queue::COUNT_TIME_BUDGET);
     let oldest = items::find_item_page(
         client,
-        &everything,
+        &unscheduled,
         None,
         OLDEST_ITEMS_SHOWN,
         Duration::ZERO,
@@ -222,8 +222,9 @@ fn mail_problem_notices(held: u64, pauses: u64, oldest: &[ItemSummary], now: u64
     };
     let waiting = oldest
         .iter()
-        .find(|one| one.state == "Waiting" || one.state == "Leased");
-    let age_ms = waiting.map_or(0, |one| now.saturating_sub(one.arrived_ms));
+        .filter(|one| one.state == "Waiting" || one.state == "Leased");
+    let since_ms = waiting.map(ItemSummary::waiting_since_ms).min();
+    let age_ms = since_ms.map_or(0, |since_ms| now.saturating_sub(since_ms));
     if age_ms > LATE_AFTER_MS {
         add(
             format!(

@@ -9,7 +9,7 @@ use axum::http::Uri;
 use axum::response::Response;
 use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
-use proto::v1::{DestinationSummary, ItemFilter, ItemSummary};
+use proto::v1::{DestinationSummary, ItemSummary};
 use rpc::client::{QueueSummary, SummaryCompleteness};
 use util::clock::unix_ms;
 use web::{FormParams, Page, format_number};
@@ -155,10 +155,10 @@ pub(super) fn render_totals(summary: &QueueSummary, counted: SummaryCompleteness
 
 async fn render_destinations(console: &ConsoleState) -> Result<Markup, Failure> {
     let (client, admin) = (&console.client, console.client.admin_client());
-    let everything = ItemFilter::default();
+    let unscheduled = items::without_scheduled_mail();
     let sample = items::find_item_page(
         client,
-        &everything,
+        &unscheduled,
         None,
         OLDEST_ITEMS_SAMPLED,
         Duration::ZERO,

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use events::{EventCounts, EventKind, ReportDimension, ReportQuery, ReportTable};
+use events::{EventCounts, EventKind, OTHER_TAGS_KEY, ReportDimension, ReportQuery, ReportTable};
 use maud::{Markup, html};
 use suppression::{DAY_MS, format_rfc3339};
 use web::{FormParams, Page, StatusTone};
@@ -23,7 +23,7 @@ const REPORT_ROWS_MAX: usize = 1_000;
 const DEFAULT_SINCE_PARAM: &str = "7d";
 const HOUR_MS: u64 = 3_600_000;
 /// The query fields, which are named like the command's flags.
-const REPORT_FORM_FIELDS: [&str; 6] = ["by", "since", "until", "domain", "tenant", "class"];
+const REPORT_FORM_FIELDS: [&str; 7] = ["by", "since", "until", "domain", "tenant", "class", "tag"];
 
 const DELIVERED_KINDS: &[EventKind] = &[EventKind::Delivered, EventKind::Relayed];
 const BOUNCED_KINDS: &[EventKind] = &[EventKind::Bounced, EventKind::Expired];
@@ -100,11 +100,15 @@ fn parse_query(params: &FormParams) -> Result<ReportQuery, Failure> {
         .parse::<ReportDimension>();
     let domain = params.get("domain");
     let domain = domain.map(|text| resource::parse_domain(text.trim_start_matches('@')));
+    let tag = params.get("tag").map(crate::settings::history::tag);
     Ok(ReportQuery {
         group_by: vec![by.map_err(|error| Failure::Usage(error.to_string()))?],
         tenant: params.get("tenant").map(str::to_owned),
         domain: domain.transpose().map_err(Failure::usage)?,
         class: params.get("class").map(str::to_owned),
+        tag: tag
+            .transpose()
+            .map_err(|error| Failure::Usage(error.to_string()))?,
         since_ms,
         until_ms,
         top: REPORT_ROWS_MAX,
@@ -133,6 +137,7 @@ fn dimension_title(by: ReportDimension) -> &'static str {
         ReportDimension::Domain => "Domain",
         ReportDimension::Tenant => "Tenant",
         ReportDimension::Class => "Class",
+        ReportDimension::Tag => "Tag",
         ReportDimension::Day => "Day",
         ReportDimension::Hour => "Hour",
     }
@@ -150,6 +155,7 @@ fn render_filter_form(params: &FormParams) -> Markup {
             label.grow { "Recipient domain" input name="domain" value=[params.get("domain")]; }
             label { "Tenant" input name="tenant" size="12" value=[params.get("tenant")]; }
             label { "Class" input name="class" size="12" value=[params.get("class")]; }
+            label { "Tag" input name="tag" size="12" value=[params.get("tag")]; }
             button.primary { "Show" }
         }
     }
@@ -161,6 +167,7 @@ struct EventSelection {
     domain: String,
     tenant: String,
     class: String,
+    tag: String,
     since_ms: u64,
     until_ms: Option<u64>,
 }
@@ -173,6 +180,7 @@ impl EventSelection {
             domain: query.domain.clone().unwrap_or_default(),
             tenant: query.tenant.clone().unwrap_or_default(),
             class: query.class.clone().unwrap_or_default(),
+            tag: query.tag.clone().unwrap_or_default(),
             since_ms: table.since_ms,
             until_ms: (query.until_ms > 0).then_some(table.until_ms),
         }
@@ -184,6 +192,7 @@ impl EventSelection {
             ReportDimension::Domain => row.domain = key.to_owned(),
             ReportDimension::Tenant => row.tenant = key.to_owned(),
             ReportDimension::Class => row.class = key.to_owned(),
+            ReportDimension::Tag => row.tag = key.to_owned(),
             ReportDimension::Day | ReportDimension::Hour => {
                 if let Ok(TimeArgument::At(start)) = key.parse::<TimeArgument>() {
                     let length = if by == ReportDimension::Day {
@@ -208,6 +217,7 @@ impl EventSelection {
             ("domain", self.domain.as_str()),
             ("tenant", self.tenant.as_str()),
             ("class", self.class.as_str()),
+            ("tag", self.tag.as_str()),
             ("since", since.as_str()),
             ("until", until.as_str()),
         ];
@@ -293,6 +303,7 @@ fn render_breakdown_table(
         p.muted {
             "Counts are per recipient, and times are in UTC. Bounced includes expired mail. "
             "The median and the 95th percentile measure the delay from acceptance to delivery."
+            @if by == ReportDimension::Tag { " Mail with several tags counts in the row of each." }
         }
         p { a.button href=(report_url("/reports.csv", params, by)) { "Download CSV" } }
     }
@@ -305,14 +316,16 @@ fn render_report_row(
     all: &EventSelection,
 ) -> Markup {
     let selection = all.for_row(by, key);
+    // A search has room for only one tag.
+    let is_two_tags = by == ReportDimension::Tag && !all.tag.is_empty() && all.tag != key;
+    let has_filter = !key.is_empty() && key != OTHER_TAGS_KEY && !is_two_tags;
     html! {
         tr {
             td { @if key.is_empty() { span.muted { "none" } } @else { (key) } }
             @for (_, kinds) in COUNT_COLUMNS {
                 @let count = count_events_of_kinds(counts, kinds);
                 td.num {
-                    // Do not link a row with an empty key, because no filter selects those events.
-                    @if count == 0 || key.is_empty() {
+                    @if count == 0 || !has_filter {
                         span.muted { (web::format_number(count)) }
                     } @else {
                         a href=(selection.messages_page_url(kinds)) { (web::format_number(count)) }

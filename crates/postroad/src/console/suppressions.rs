@@ -85,7 +85,7 @@ impl SuppressionSearch {
         mut entries: Vec<SuppressionEntry>,
         has_more: bool,
     ) -> (Vec<SuppressionEntry>, Option<String>) {
-        let cursor = |entry: &SuppressionEntry| format!("{}/{}", entry.tenant, entry.address);
+        let cursor = SuppressionEntry::cursor;
         let mut next = entries.last().filter(|_| has_more).map(cursor);
         entries.retain(|entry| self.matches(entry));
         if entries.len() > ROWS_PER_PAGE {
@@ -138,7 +138,6 @@ async fn find_entries(
     } else {
         ROWS_PER_PAGE as u32 + 1
     };
-    let after = after.and_then(|cursor| cursor.split_once('/'));
     let (entries, has_more) = lists.list_page(tenant, after, per_shard).await?;
     Ok(search.select_page(entries, has_more))
 }
@@ -250,7 +249,12 @@ fn render_entry_row(entry: &SuppressionEntry, now: u64) -> Markup {
     };
     html! {
         tr {
-            td { a href=(web::url_with_query("/messages", &[field, ("tenant", tenant)])) { (address) } }
+            td {
+                a href=(web::url_with_query("/messages", &[field, ("tenant", tenant)])) {
+                    (address)
+                }
+                @if !entry.class.is_empty() { small { "only the class " (entry.class) } }
+            }
             td { (tenant) }
             td { (web::badge(tone, entry.cause.as_str())) }
             td.wide {
@@ -266,6 +270,7 @@ fn render_entry_row(entry: &SuppressionEntry, now: u64) -> Markup {
                 form.inline method="post" action="/suppressions/remove" {
                     input type="hidden" name="tenant" value=(tenant);
                     input type="hidden" name="address" value=(address);
+                    input type="hidden" name="class" value=(entry.class);
                     button.danger aria-label={ "Remove " (address) } { "Remove" }
                 }
             }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use clap::{Args, ValueEnum, value_parser};
 use events::{EventKind, ReportDimension};
 use message::Mailbox;
+use message::labels::{LabelError, Labels};
 
 use super::filter::destination;
 use super::{Connection, Output, TimeArgument};
@@ -25,6 +26,9 @@ pub struct Search {
     /// Only mail of this tenant
     #[arg(long, value_name = "NAME")]
     pub tenant: Option<String>,
+    /// Only mail with exactly this tag
+    #[arg(long, value_name = "TAG", value_parser = tag)]
+    pub tag: Option<String>,
     /// Start time: an age such as 2d, a date in UTC, or an RFC 3339 time
     #[arg(long, value_name = "TIME")]
     pub since: Option<TimeArgument>,
@@ -36,8 +40,9 @@ pub struct Search {
 /// `postroad trace`.
 #[derive(Debug, Args)]
 pub struct Trace {
-    /// Queue ID from the "queued as" SMTP reply, or the value of the Message-ID header
-    #[arg(value_name = "ID", required_unless_present_any = ["to", "from"])]
+    /// Queue ID from the "queued as" SMTP reply or the HTTP API, or the value of the Message-ID
+    /// header
+    #[arg(value_name = "ID", required_unless_present_any = ["to", "from", "tag"])]
     pub id: Option<String>,
     #[command(flatten)]
     pub search: Search,
@@ -83,7 +88,7 @@ pub struct Log {
 /// `postroad report`.
 #[derive(Debug, Args)]
 pub struct Report {
-    /// Group by one or more of: domain, tenant, class, account, day, hour
+    /// Group by one or more of: domain, tenant, class, tag, account, day, hour
     #[arg(
         long,
         value_delimiter = ',',
@@ -106,11 +111,14 @@ pub struct Report {
     /// Only mail in this traffic class
     #[arg(long, value_name = "NAME")]
     pub class: Option<String>,
+    /// Only mail with exactly this tag
+    #[arg(long, value_name = "TAG", value_parser = tag)]
+    pub tag: Option<String>,
     /// Only mail sent with this username
     #[arg(long, value_name = "USER")]
     pub account: Option<String>,
     /// Show only the N rows with the most accepted recipients; 0 shows all [default: 50 for a table
-    /// grouped by domain, otherwise 0]
+    /// grouped by domain or tag, otherwise 0]
     #[arg(long, value_name = "N")]
     pub top: Option<usize>,
     #[command(flatten)]
@@ -138,7 +146,7 @@ impl FromStr for ReportGrouping {
         }
         text.parse()
             .map(Self::Stored)
-            .map_err(|_| "expected domain, tenant, class, account, day or hour")
+            .map_err(|_| "expected domain, tenant, class, tag, account, day or hour")
     }
 }
 
@@ -166,6 +174,12 @@ pub enum ReportOutput {
     Json,
     /// CSV for spreadsheets
     Csv,
+}
+
+/// Checks that a message could have this tag.
+pub fn tag(text: &str) -> Result<String, LabelError> {
+    Labels::default().add_tag(text)?;
+    Ok(text.to_owned())
 }
 
 fn domain(text: &str) -> Result<String, String> {

@@ -64,6 +64,9 @@ pub struct List {
     /// Show only the entries that match this address, or all entries for @DOMAIN
     #[arg(value_name = "ADDRESS")]
     pub address: Option<String>,
+    /// Only entries that apply to this traffic class
+    #[arg(long, value_name = "NAME", value_parser = resource::parse_dns_label)]
+    pub class: Option<String>,
     /// Only entries with this cause
     #[arg(long, value_enum, ignore_case = true)]
     pub cause: Option<CauseFlag>,
@@ -86,6 +89,9 @@ pub struct Add {
     /// Addresses to suppress; '*@DOMAIN' matches every address at DOMAIN, but not at its subdomains
     #[arg(required = true, value_name = "ADDRESS")]
     pub addresses: Vec<String>,
+    /// Suppress only mail in this traffic class [default: all classes]
+    #[arg(long, value_name = "NAME", value_parser = resource::parse_dns_label)]
+    pub class: Option<String>,
     /// Cause of the suppression, shown in bounces
     #[arg(long, value_enum, ignore_case = true, default_value = "manual")]
     pub cause: CauseFlag,
@@ -108,6 +114,9 @@ pub struct Remove {
     /// Addresses or '*@DOMAIN' entries to remove from the list
     #[arg(required = true, value_name = "ADDRESS")]
     pub addresses: Vec<String>,
+    /// Remove the entries that were added with this --class [default: those for all classes]
+    #[arg(long, value_name = "NAME", value_parser = resource::parse_dns_label)]
+    pub class: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod relay;
+mod tags;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};

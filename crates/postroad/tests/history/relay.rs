@@ -48,6 +48,15 @@ pub fn env_with_history(days: u32) -> TestEnv {
 
 /// Sends a message with the Message-ID `<order-NUMBER@example.com>`, and returns its queue id.
 pub fn send_numbered_message(env: &TestEnv, to: &str, number: u32) -> String {
+    send_with_header(
+        env,
+        to,
+        &format!("Message-ID: <order-{number}@example.com>\n"),
+    )
+}
+
+/// Sends a message with these header lines, and returns its queue id.
+pub fn send_with_header(env: &TestEnv, to: &str, lines: &str) -> String {
     let line = format!(
         "send --stdin --hostname client.example --server {} --from app@example.com --to {to}",
         env.smtp_address()
@@ -58,8 +67,7 @@ pub fn send_numbered_message(env: &TestEnv, to: &str, number: u32) -> String {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let message =
-        format!("From: app@example.com\nMessage-ID: <order-{number}@example.com>\n\nHello.\n");
+    let message = format!("From: app@example.com\n{lines}\nHello.\n");
     child
         .stdin
         .take()

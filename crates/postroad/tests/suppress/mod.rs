@@ -1,5 +1,6 @@
 //! End-to-end tests of the suppression list.
 
+mod classes;
 mod domains;
 mod relay;
 
@@ -204,6 +205,7 @@ fn doc_examples_run_and_import_never_shortens_expiry() {
     let page = std::fs::read_to_string(root.join("docs/guides/suppression.md")).unwrap();
     for (section, expected) in [
         ("Add, list and remove", "Removed:"),
+        ("Suppress one traffic class", "carol@else.example  news"),
         ("Import", "4 imported"),
         ("Export", "0 imported, 44 already"),
     ] {

@@ -42,5 +42,6 @@ mod writer;
 
 pub use store::HistoryStore;
 pub use types::{
-    Error, EventPage, ExportedEvents, HistoryStatistics, REPORT_ROWS_MAX, RetentionLimits,
+    Error, EventPage, ExportedEvents, HistoryStatistics, REPORT_ROWS_MAX,
+    REPORT_TAGS_PER_TENANT_MAX, RetentionLimits, SEARCH_LABEL_BYTES_MAX,
 };

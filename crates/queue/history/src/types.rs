@@ -7,6 +7,14 @@ use events::{Event, EventId};
 /// Maximum rows a report holds in memory, at about 700 bytes each.
 pub const REPORT_ROWS_MAX: usize = 200_000;
 
+/// Maximum bytes of tags and metadata in the result of a search. It fits 2,000 messages with the
+/// largest labels.
+pub const SEARCH_LABEL_BYTES_MAX: usize = 34 << 20;
+
+/// Maximum tags of one tenant that a report counts at a time. Applications use tens of tags, unless
+/// they put an ID into one.
+pub const REPORT_TAGS_PER_TENANT_MAX: usize = 2_000;
+
 /// Limits on how much event history is kept. The oldest events are deleted when either limit is
 /// reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,6 +88,12 @@ pub enum Error {
         "the report has more than {REPORT_ROWS_MAX} rows; group by fewer columns, or narrow it by time, tenant or domain"
     )]
     TooManyRows,
+    /// The result of a search exceeds [`SEARCH_LABEL_BYTES_MAX`].
+    #[error(
+        "the matching messages have more than {} MiB of tags and metadata; lower the limit",
+        SEARCH_LABEL_BYTES_MAX >> 20
+    )]
+    TooManyLabels,
     /// The input of `Store::import_events` is not an export of that shard.
     #[error(
         "cannot fill a gap in the event history: the events received from another queue node are \

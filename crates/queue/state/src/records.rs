@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use events::Event;
 
-use crate::{ShardState, Timestamp};
+use crate::{ShardState, Timestamp, version};
 
 /// Maximum records per shard. Bounds snapshot time, while fitting several million-address lists in
 /// one shard. Changing this requires a new state machine version.
@@ -69,8 +69,20 @@ pub struct RecordWrite {
 pub struct RecordBatch {
     /// The writes. The last write to a key wins.
     pub writes: Vec<RecordWrite>,
-    /// Late bounces and complaints, which enter the history only if the writes take effect.
+    /// Late bounces, complaints and unsubscribes, which enter the history only if the writes take
+    /// effect.
     pub events: Vec<Event>,
+}
+
+impl RecordBatch {
+    /// Returns the lowest state machine version that can store the batch's events.
+    pub fn min_version(&self) -> u32 {
+        if self.events.iter().any(Event::needs_send_options_version) {
+            version::SEND_OPTIONS_VERSION
+        } else {
+            version::KEY_VALUE_RECORDS_VERSION
+        }
+    }
 }
 
 /// The outcome of applying a batch of key-value record writes.

@@ -4,9 +4,11 @@ use crate::event::{Event, EventDetail, EventKind};
 use message::Reason;
 
 // Number of the counter for successful deliveries that supersede an earlier bounce or expiry.
-// Counter numbers are part of the storage and wire formats. Those below this one equal the numbers
-// of the event kinds.
+// Counter numbers are part of the storage and wire formats. Those from 1 up to this one equal the
+// numbers of the event kinds.
 const SUPERSEDED_FAILURES_COUNTER: u16 = 13;
+/// Number of the counter for `Unsubscribed` events, whose own number is a bounce counter's.
+const UNSUBSCRIBED_COUNTER: u16 = 0;
 /// Base of the bounce counters. A bounce's reason number is added to it.
 const BOUNCE_COUNTER_BASE: u16 = 13;
 /// Number of the first latency counter. Each latency bucket has two consecutive counters:
@@ -37,6 +39,7 @@ impl CounterId {
             EventKind::Delivered => LATENCY_COUNTER_BASE + 2 * latency_bucket_index(latency_ms),
             EventKind::Relayed => LATENCY_COUNTER_BASE + 2 * latency_bucket_index(latency_ms) + 1,
             EventKind::Bounced => BOUNCE_COUNTER_BASE + reason.unwrap_or(Reason::Other) as u16,
+            EventKind::Unsubscribed => UNSUBSCRIBED_COUNTER,
             other => other as u16,
         }))
     }
@@ -52,7 +55,8 @@ fn bucket_midpoint_ms(bucket: u16) -> u64 {
     (u64::from(bucket - 4 * shift) << shift) + (1 << shift) / 2
 }
 
-/// A histogram of the time from acceptance until a next hop took the message.
+/// A histogram of the time from acceptance, or from the send time of scheduled mail, until a next
+/// hop took the message.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct LatencyHistogram {
     /// Bitmap of the non-empty buckets. Most domains get little mail, so most buckets are empty.
@@ -112,10 +116,10 @@ pub struct EventCounts {
 impl EventCounts {
     /// Returns the number of events of this kind. Gaps are not counted.
     pub fn count_for_kind(&self, kind: EventKind) -> u64 {
-        if kind == EventKind::Gap {
-            0
-        } else {
-            self.plain[kind as usize]
+        match kind {
+            EventKind::Gap => 0,
+            EventKind::Unsubscribed => self.plain[usize::from(UNSUBSCRIBED_COUNTER)],
+            other => self.plain[other as usize],
         }
     }
 
@@ -141,8 +145,7 @@ impl EventCounts {
             EventDetail::Attempt(attempt) => (attempt.reason, attempt.supersedes_failure),
             _ => (None, false),
         };
-        let latency_ms = event.time_ms.saturating_sub(event.accepted_ms);
-        if let Some(counter) = CounterId::new(event.kind, reason, latency_ms) {
+        if let Some(counter) = CounterId::new(event.kind, reason, event.latency_ms()) {
             self.increment_counter(counter, 1);
             self.increment_counter(CounterId::SUPERSEDED_FAILURES_COUNTER, corrects.into());
         }
@@ -198,5 +201,23 @@ mod tests {
         }
         assert_eq!(bucket_midpoint_ms(latency_bucket_index(0)), 0);
         assert_eq!(latency_bucket_index(u64::MAX), LATENCY_BUCKET_COUNT - 1);
+    }
+
+    #[test]
+    fn scheduled_mail_is_not_late_and_an_unsubscribe_is_no_bounce() {
+        let mut counts = EventCounts::default();
+        for kind in [EventKind::Delivered, EventKind::Unsubscribed] {
+            counts.count_event(&Event {
+                kind,
+                accepted_ms: 1,
+                send_at_ms: 86_400_000,
+                time_ms: 86_400_003,
+                ..Event::default()
+            });
+        }
+        assert_eq!(counts.latency.percentile_ms(50.0), Some(3));
+        assert_eq!(counts.count_for_kind(EventKind::Unsubscribed), 1);
+        assert_eq!(counts.count_for_kind(EventKind::Bounced), 0);
+        assert_eq!(counts.total_events(), 2);
     }
 }

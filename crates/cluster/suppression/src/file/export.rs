@@ -16,11 +16,18 @@ pub fn export_csv(entries: &[SuppressionEntry]) -> std::io::Result<String> {
     let mut writer = csv::WriterBuilder::new()
         .quote_style(csv::QuoteStyle::Always)
         .from_writer(Vec::new());
-    writer.write_record([
+    // A list without entries for single classes keeps the columns that earlier releases read.
+    let has_classes = entries.iter().any(|entry| !entry.class.is_empty());
+    let names = [
         "tenant", "address", "cause", "created", "expires", "event_id", "actor", "note",
-    ])?;
+    ];
+    writer.write_record(
+        names
+            .into_iter()
+            .chain(has_classes.then_some("traffic_class")),
+    )?;
     for entry in entries {
-        writer.write_record([
+        let cells = [
             escape_cell(&entry.tenant),
             escape_cell(&entry.address),
             entry.cause.as_str().to_owned(),
@@ -31,7 +38,9 @@ pub fn export_csv(entries: &[SuppressionEntry]) -> std::io::Result<String> {
             entry.event.map(|id| format!("'{id}")).unwrap_or_default(),
             escape_cell(&entry.actor),
             escape_cell(&entry.note),
-        ])?;
+        ];
+        let class = has_classes.then(|| escape_cell(&entry.class));
+        writer.write_record(cells.into_iter().chain(class))?;
     }
     let bytes = writer.into_inner().map_err(|error| error.into_error())?;
     let mut text = String::from_utf8(bytes).map_err(std::io::Error::other)?;
@@ -123,5 +132,19 @@ mod tests {
             assert_eq!(escape_cell(text), cell);
             assert_eq!(unescape_cell(cell), text);
         }
+    }
+
+    #[test]
+    fn entries_for_single_classes_survive_an_export_and_import() {
+        let entries = ["", "bulk", "news"].map(|class| SuppressionEntry {
+            tenant: "shop".into(),
+            address: "bob@a.example".into(),
+            class: class.into(),
+            ..SuppressionEntry::default()
+        });
+        let csv = export_csv(&entries).unwrap();
+        let found = crate::file::parse_suppression_list(csv.as_bytes(), Default::default());
+        assert_eq!(found.unwrap().entries, entries);
+        assert!(!export_csv(&entries[..1]).unwrap().contains("class"));
     }
 }

@@ -13,7 +13,8 @@ use super::json::{self, JsonError, SendGridList};
 use super::layout::{ImportColumn, TableLayout, normalize_keyword, parse_cause};
 use super::text::{CsvRows, decode};
 use crate::entry::{
-    SuppressionCause, SuppressionEntry, normalize_address, normalize_tenant, sanitize_single_line,
+    SuppressionCause, SuppressionEntry, normalize_address, normalize_class, normalize_tenant,
+    sanitize_single_line,
 };
 
 /// User-supplied import options.
@@ -34,7 +35,7 @@ pub struct ImportOptions<'a> {
 /// The result of parsing a suppression list file.
 #[derive(Default, Debug)]
 pub struct ImportResult {
-    /// Entries sorted by tenant and address. For duplicate addresses, the first row with the latest
+    /// Entries sorted by tenant, address and class. Among duplicates, the first row with the latest
     /// expiry is kept.
     pub entries: Vec<SuppressionEntry>,
     /// One message per invalid row, with its line (or JSON record number) and the reason.
@@ -238,15 +239,16 @@ impl ImportCollector {
             "imported although the recorded rejection does not prove that the address is invalid; review them with --dry-run",
         ));
         imported.entries.sort_by(|a, b| {
-            (&a.tenant, &a.address, b.expires_later_than(a)).cmp(&(
+            (&a.tenant, &a.address, &a.class, b.expires_later_than(a)).cmp(&(
                 &b.tenant,
                 &b.address,
+                &b.class,
                 a.expires_later_than(b),
             ))
         });
         imported
             .entries
-            .dedup_by(|a, b| a.tenant == b.tenant && a.address == b.address);
+            .dedup_by(|a, b| a.tenant == b.tenant && a.address == b.address && a.class == b.class);
         imported
     }
 }
@@ -295,6 +297,10 @@ impl RowReader<'_> {
         Ok(SuppressionEntry {
             address: normalize_address(&address)?,
             tenant: self.parse_tenant_cell(cell(ImportColumn::Tenant))?,
+            class: match cell(ImportColumn::Class) {
+                "" => String::new(),
+                class => normalize_class(class)?,
+            },
             cause: self.row_cause(row)?,
             event: match cell(ImportColumn::Event).trim_start_matches('\'') {
                 "" => None,

@@ -18,6 +18,7 @@ const CSV_SEPARATORS: &[u8] = b"|\t;,";
 pub(super) enum ImportColumn {
     Address,
     Tenant,
+    Class,
     Cause,
     Reason,
     Status,
@@ -38,12 +39,14 @@ pub(super) enum ImportColumn {
 }
 
 /// Header names for each column, normalized by `normalize_keyword`, in order of preference.
-const COLUMN_HEADER_NAMES: [(ImportColumn, &str); 14] = [
+const COLUMN_HEADER_NAMES: [(ImportColumn, &str); 15] = [
     (
         ImportColumn::Address,
         "emailaddress email emailaddresses emails recipientemail emailadresse recipient mail address",
     ),
     (ImportColumn::Tenant, "tenant"),
+    // Not "class", which would narrow the entries of a list that has such a column for other uses.
+    (ImportColumn::Class, "trafficclass"),
     (ImportColumn::Cause, "cause"),
     (ImportColumn::Reason, "suppressionreason reason type"),
     (ImportColumn::Status, "status"),

@@ -188,6 +188,7 @@ fn an_export_has_no_formula_and_imports_again() {
         let entries = [SuppressionEntry {
             tenant: "shop".into(),
             address: "+49@x.example".into(),
+            class: String::new(),
             cause: SuppressionCause::Bounce,
             event: Some("3-12-0".parse().unwrap()),
             actor: "@ann".into(),

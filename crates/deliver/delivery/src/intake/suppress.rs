@@ -32,8 +32,12 @@ pub(crate) fn find_possibly_suppressed_recipients(
     }
     let (mut lookups, mut unlisted) = (Vec::new(), Default::default());
     for one in &work.handout.recipients {
-        let lookup =
-            checker.check_cache_tracking_misses(work.tenant(), &one.address, &mut unlisted);
+        let lookup = checker.check_cache_tracking_misses(
+            work.tenant(),
+            &one.address,
+            work.traffic_class(),
+            &mut unlisted,
+        );
         lookups.extend(lookup.map(|lookup| (one.recipient, lookup)));
     }
     work.screened_keys = unlisted;
@@ -110,6 +114,7 @@ pub(crate) fn entry_for_reply_rule(
     (has_sender && may_auto_suppress(catalog, address)).then_some(SuppressionEntry {
         tenant: normalize_tenant(work.tenant()).ok()?,
         address: auto_suppressible_address(address)?,
+        class: String::new(),
         cause: SuppressionCause::Bounce,
         event: None,
         actor: AUTOMATIC_ACTOR_NAME.to_owned(),

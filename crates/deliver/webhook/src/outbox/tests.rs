@@ -177,3 +177,23 @@ fn a_dead_letter_that_cannot_be_stored_is_sent_again() {
     outbox.on_response(Accepted);
     assert_eq!(outbox.committable_position(), event_id(2));
 }
+
+#[test]
+fn large_labels_make_batches_smaller() {
+    let subject = "s".repeat(BATCH_LABEL_BYTES_MAX / 16);
+    let labels = Arc::new(events::EventLabels::new([], [], &subject));
+    let events = (1..=20).map(|index| Event {
+        id: event_id(index),
+        labels: Some(labels.clone()),
+        ..Event::default()
+    });
+    let (mut outbox, now) = (
+        Outbox::new(event_id(0), 100, Duration::ZERO),
+        Instant::now(),
+    );
+    outbox.push(events.map(Arc::new).collect(), event_id(20), now);
+    for expected in [16, 4] {
+        assert!(matches!(outbox.next_step(now), SendStep::Send(batch) if batch.len() == expected));
+        outbox.on_response(Accepted);
+    }
+}

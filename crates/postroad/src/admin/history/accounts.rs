@@ -152,10 +152,12 @@ pub async fn build_report_by_account(
         tenant: query.tenant.clone(),
         recipient: query.domain.as_ref().map(|domain| format!("@{domain}")),
         classes: query.class.iter().cloned().collect(),
+        tag: query.tag.clone(),
         since_ms: query.since_ms / HOUR_MS * HOUR_MS,
         until_ms: query.until_ms.next_multiple_of(HOUR_MS),
         ..EventFilter::default()
     };
+    let by_tag = query.group_by.contains(&ReportDimension::Tag);
     let reader = AccountEventReader::new(history.clone());
     let mut rows: BTreeMap<Vec<String>, EventCounts> = BTreeMap::new();
     let mut progress = ProgressLine::start("Reading events", None);
@@ -173,10 +175,16 @@ pub async fn build_report_by_account(
             for (event, principal) in events {
                 if event.kind != EventKind::Gap && account.is_none_or(|it| principal.is_account(it))
                 {
-                    let key = by
-                        .iter()
-                        .map(|column| group_key_for_column(*column, &event, &principal));
-                    rows.entry(key.collect()).or_default().count_event(&event);
+                    let mut tags: Vec<&str> = event.tags().filter(|_| by_tag).collect();
+                    if tags.is_empty() {
+                        tags.push("");
+                    }
+                    for tag in tags {
+                        let key = by
+                            .iter()
+                            .map(|column| group_key_for_column(*column, &event, &principal, tag));
+                        rows.entry(key.collect()).or_default().count_event(&event);
+                    }
                     table.total.count_event(&event);
                 }
             }
@@ -187,7 +195,12 @@ pub async fn build_report_by_account(
     Ok(table)
 }
 
-fn group_key_for_column(column: ReportGrouping, event: &Event, principal: &Principal) -> String {
+fn group_key_for_column(
+    column: ReportGrouping,
+    event: &Event,
+    principal: &Principal,
+    tag: &str,
+) -> String {
     let hour = || format_time(event.time_ms / HOUR_MS * HOUR_MS);
     match column {
         ReportGrouping::Account => principal
@@ -200,6 +213,7 @@ fn group_key_for_column(column: ReportGrouping, event: &Event, principal: &Princ
         }
         ReportGrouping::Stored(ReportDimension::Tenant) => event.tenant.to_string(),
         ReportGrouping::Stored(ReportDimension::Class) => event.class.to_string(),
+        ReportGrouping::Stored(ReportDimension::Tag) => tag.to_owned(),
         ReportGrouping::Stored(ReportDimension::Day) => {
             hour().chars().take_while(|c| *c != 'T').collect()
         }

@@ -10,7 +10,7 @@ use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 
 use super::accounts::AccountEventReader;
-use super::text::{format_event_detail, format_time, non_empty_or};
+use super::text::{format_event_detail, format_subject_and_tags, format_time, non_empty_or};
 use super::{CATCH_UP_PAUSE, EVENTS_PER_READ_MAX, HOUR_MS};
 use crate::admin::connect;
 use crate::admin::names::{self, MailSelection};
@@ -239,5 +239,12 @@ fn format_event_line(event: &Event) -> String {
         line += &format!("{}: ", attempt.host);
     }
     line += &format_event_detail(event);
+    if let Some(labels) = event
+        .labels
+        .as_ref()
+        .filter(|_| event.kind == EventKind::Accepted)
+    {
+        line += &format!("  {}", format_subject_and_tags(labels));
+    }
     line
 }

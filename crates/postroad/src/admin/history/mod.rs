@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use events::EventFilter;
+pub use events::text;
 use util::clock::unix_ms;
 
 use crate::failure::Failure;
@@ -12,7 +13,6 @@ use crate::settings::history::Search;
 mod accounts;
 pub mod log;
 pub mod report;
-pub mod text;
 pub mod timeline;
 pub mod trace;
 
@@ -29,6 +29,7 @@ pub fn event_filter_from_flags(search: Search) -> Result<EventFilter, Failure> {
         recipient: search.to,
         sender: search.from,
         tenant: search.tenant,
+        tag: search.tag,
         since_ms,
         until_ms,
         ..EventFilter::default()

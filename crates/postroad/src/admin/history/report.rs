@@ -15,8 +15,8 @@ use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::history::{Report, ReportGrouping, ReportOutput};
 
-/// Number of rows in a table grouped by domain when `--top` is not given: one screen.
-const DEFAULT_TOP_DOMAIN_ROWS: usize = 50;
+/// Number of rows in a table grouped by domain or tag when `--top` is not given: one screen.
+const DEFAULT_TOP_ROWS: usize = 50;
 const LATENCY_PERCENTILES: [f64; 3] = [50.0, 95.0, 99.0];
 
 /// Prints the report.
@@ -26,6 +26,7 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
         tenant,
         domain,
         class,
+        tag,
         account,
         output,
         ..
@@ -37,10 +38,12 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
     }
     let (since_ms, until_ms) = super::time_range_unix_ms(Some(settings.since), settings.until)?;
     let is_long = output == ReportOutput::Table
-        && by.contains(&ReportGrouping::Stored(ReportDimension::Domain));
+        && by
+            .iter()
+            .any(|by| *by == ReportDimension::Domain || *by == ReportDimension::Tag);
     let top = settings
         .top
-        .unwrap_or(if is_long { DEFAULT_TOP_DOMAIN_ROWS } else { 0 });
+        .unwrap_or(if is_long { DEFAULT_TOP_ROWS } else { 0 });
     let stored = by.iter().filter_map(|column| match column {
         ReportGrouping::Stored(dimension) => Some(*dimension),
         ReportGrouping::Account => None,
@@ -50,6 +53,7 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
         tenant,
         domain,
         class,
+        tag,
         since_ms,
         until_ms,
         top,
@@ -76,7 +80,7 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
             to_table(&by, &report),
             missing_data_notes(&query, &report)
         ),
-        ReportOutput::Json => print_json(&to_json(&by, &report)),
+        ReportOutput::Json => print_json(&to_json(&by, &query, &report)),
         ReportOutput::Csv => {
             print!("{}", to_csv(&by, &report).map_err(Failure::failed)?);
             eprint!("{}", missing_data_notes(&query, &report));
@@ -102,7 +106,11 @@ pub fn format_latency_percentile(counts: &EventCounts, percent: f64) -> String {
     ms.map_or("-".into(), format_duration)
 }
 
-fn has_omitted_rows(report: &ReportTable) -> bool {
+fn has_omitted_rows(query: &ReportQuery, report: &ReportTable) -> bool {
+    // Rows of tags overlap, so their sum cannot be compared with the total.
+    if query.group_by.contains(&ReportDimension::Tag) {
+        return query.top > 0 && report.rows.len() == query.top;
+    }
     let shown: u64 = report
         .rows
         .iter()
@@ -114,7 +122,7 @@ fn has_omitted_rows(report: &ReportTable) -> bool {
 /// Returns notes about data missing from the report.
 pub fn missing_data_notes(query: &ReportQuery, report: &ReportTable) -> String {
     let mut text = String::new();
-    if has_omitted_rows(report) {
+    if has_omitted_rows(query, report) {
         text += &format!(
             "Only the top {} rows are shown; use --top 0 to show all rows.\n",
             query.top
@@ -199,9 +207,10 @@ fn format_bounce_reasons(counts: &EventCounts) -> String {
 fn row_values(counts: &EventCounts) -> Vec<(String, Option<u64>)> {
     let kinds = EventKind::ALL
         .into_iter()
-        .filter(|kind| *kind != EventKind::Gap);
+        .filter(|kind| *kind < EventKind::Gap);
+    let of_kind = |kind: EventKind| (kind.to_string(), Some(counts.count_for_kind(kind)));
     kinds
-        .map(|kind| (kind.to_string(), Some(counts.count_for_kind(kind))))
+        .map(of_kind)
         .chain([("corrected".to_owned(), Some(counts.superseded_failures()))])
         .chain(Reason::ALL.map(|reason| {
             (
@@ -215,10 +224,12 @@ fn row_values(counts: &EventCounts) -> Vec<(String, Option<u64>)> {
                 counts.latency.percentile_ms(percent),
             )
         }))
+        // Last, so that the columns of earlier releases keep their positions.
+        .chain([of_kind(EventKind::Unsubscribed)])
         .collect()
 }
 
-fn to_json(by: &[ReportGrouping], report: &ReportTable) -> Value {
+fn to_json(by: &[ReportGrouping], query: &ReportQuery, report: &ReportTable) -> Value {
     let object = |key: &[String], counts: &EventCounts| {
         let key = by
             .iter()
@@ -232,7 +243,7 @@ fn to_json(by: &[ReportGrouping], report: &ReportTable) -> Value {
     let gaps: Value = report.gaps.iter().map(Event::to_json).collect();
     let mut all = json!({
         "since": format_time(report.since_ms), "until": format_time(report.until_ms), "total": object(&[], &report.total),
-        "more": has_omitted_rows(report), "gaps": gaps,
+        "more": has_omitted_rows(query, report), "gaps": gaps,
     });
     all["rows"] = report
         .rows
@@ -279,7 +290,10 @@ mod tests {
                 ..ReportTable::default()
             };
             let csv = to_csv(&[ReportDimension::Class], &report).unwrap();
-            assert!(csv.contains(&format!("p99_ms\n{cell},0,")), "{csv}");
+            assert!(
+                csv.contains(&format!("p99_ms,unsubscribed\n{cell},0,")),
+                "{csv}"
+            );
             assert!(!to_table(&[ReportDimension::Class], &report).contains('\x1b'));
         }
     }

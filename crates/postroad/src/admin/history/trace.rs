@@ -1,8 +1,6 @@
 //! `postroad trace`: finds messages and prints their timelines.
 
-use std::time::Duration;
-
-use events::{Event, EventFilter, EventKind};
+use events::{Event, EventFilter, EventKind, Timeline};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::Ulid;
 use rpc::QueueClient;
@@ -10,7 +8,7 @@ use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
 use super::text::format_event_detail;
-use super::timeline::Timeline;
+use super::timeline::{format_heading, format_recipients};
 use crate::admin::table::sanitize_for_terminal;
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
@@ -21,9 +19,6 @@ use crate::settings::{MessageSelector, Output};
 const EVENTS_PER_MESSAGE: usize = 200;
 /// Timelines fetched at once. Queue nodes run only a few searches at a time.
 const CONCURRENT_TIMELINE_FETCHES: usize = 4;
-/// Delay before searching the history again, because events are written shortly after the queue
-/// changes.
-const HISTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The messages that a search of the event history found, and the gaps in the history that may hide
 /// others.
@@ -45,18 +40,19 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     let filter = super::event_filter_from_flags(settings.search)?;
     let client = connect(&settings.connection)?;
     let id = settings.id.as_deref().map(events::trim_angle_brackets);
+    let named = id.and_then(parse_queue_id);
     let SearchResult {
         messages,
         mut gaps,
         more,
-    } = match id.map(str::parse::<MessageSelector>) {
+    } = match named {
         _ if id == Some("") => {
             return Err(Failure::usage(
                 "the ID is empty; specify a queue ID or a Message-ID",
             ));
         }
-        Some(Ok(named)) => SearchResult {
-            messages: vec![(0, named.message)],
+        Some(message) => SearchResult {
+            messages: vec![(0, message)],
             ..SearchResult::default()
         },
         _ => {
@@ -69,16 +65,13 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     };
     let fetches = stream::iter(messages).map(|(since_ms, message)| {
         // The time span selects messages but does not truncate their timelines.
-        fetch_timeline(
-            &client,
-            message,
-            EventFilter {
-                message: Some(message),
-                since_ms,
-                until_ms: 0,
-                ..filter.clone()
-            },
-        )
+        let filter = EventFilter {
+            since_ms,
+            until_ms: 0,
+            ..filter.clone()
+        };
+        let client = &client;
+        async move { client.trace_message(message, &filter).await }
     });
     let timelines: Vec<Timeline> = fetches
         .buffered(CONCURRENT_TIMELINE_FETCHES)
@@ -94,7 +87,7 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     } else {
         let mut parts: Vec<String> = timelines
             .iter()
-            .map(|it| format!("{}{}", it.format_heading(), it.format_recipients()))
+            .map(|it| format!("{}{}", format_heading(it), format_recipients(it)))
             .collect();
         parts.extend(gaps.iter().map(|gap| {
             format!(
@@ -117,6 +110,12 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
         )));
     }
     Ok(())
+}
+
+/// Parses a queue ID, with an item number or in the form that a provider's SDK reports.
+pub fn parse_queue_id(text: &str) -> Option<Ulid> {
+    let named = text.parse::<MessageSelector>().ok();
+    named.map_or_else(|| events::parse_reported_id(text), |it| Some(it.message))
 }
 
 async fn search_messages(
@@ -147,27 +146,4 @@ async fn search_messages(
     }
     found.messages.sort();
     Ok(found)
-}
-
-async fn fetch_timeline(
-    client: &QueueClient,
-    message: Ulid,
-    filter: EventFilter,
-) -> Result<Timeline, Failure> {
-    let history = client.history();
-    let timeline = Timeline::new(
-        message,
-        history.find_events(&filter, HISTORY_EVENTS_MAX).await?,
-    );
-    if timeline.is_complete() {
-        return Ok(timeline);
-    }
-    let response = client.admin_client().message_details(message).await?;
-    let timeline = timeline.with_queue_state(&response, &filter);
-    if timeline.is_complete() || !response.found {
-        return Ok(timeline);
-    }
-    tokio::time::sleep(HISTORY_RETRY_DELAY).await;
-    let events = history.find_events(&filter, HISTORY_EVENTS_MAX).await?;
-    Ok(Timeline::new(message, events).with_queue_state(&response, &filter))
 }

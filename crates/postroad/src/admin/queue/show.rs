@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use events::EventFilter;
+use events::{EventFilter, EventLabels, SendOptionsJson, Timeline};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
 use rpc::client::HISTORY_EVENTS_MAX;
@@ -10,7 +10,7 @@ use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 use util::clock::unix_ms;
 
-use crate::admin::history::timeline::Timeline;
+use crate::admin::history::timeline::{format_recipients, format_send_options};
 use crate::admin::item::{
     self, attempt_count, format_item_number, next_attempt_unix_ms, reason, sender,
 };
@@ -54,10 +54,7 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
             print_message(message, &response);
             print!(
                 "{}",
-                timeline
-                    .as_ref()
-                    .map(Timeline::format_recipients)
-                    .unwrap_or_default()
+                timeline.as_ref().map(format_recipients).unwrap_or_default()
             );
         }
     }
@@ -90,7 +87,11 @@ async fn fetch_timeline(
             return None;
         }
     };
-    let timeline = Timeline::new(message, events).with_queue_state(response, &filter);
+    let timeline = Timeline::new(message, events, HISTORY_EVENTS_MAX).with_queue_state(
+        response,
+        &filter,
+        unix_ms(),
+    );
     (!timeline.is_empty()).then_some(timeline)
 }
 
@@ -110,6 +111,12 @@ fn print_message(message: Ulid, response: &ShowResponse) {
         );
         println!("arrived  {}", format_relative_time(first.arrived_ms, now));
         println!("expires  {}", format_relative_time(first.expires_ms, now));
+        let labels = EventLabels::from_wire(response.labels.as_ref());
+        let sender = &response.original_sender;
+        print!(
+            "{}",
+            format_send_options(labels.as_deref(), first.send_at_ms, sender)
+        );
     }
     if let Some(origin) = &response.origin {
         let (address, helo) = (
@@ -126,7 +133,7 @@ fn print_message(message: Ulid, response: &ShowResponse) {
             "\nitem {} to {}: {}, {} attempt(s){}; {}",
             format_item_number(item.item.as_ref()),
             sanitize_for_terminal(&item.destination),
-            item.state,
+            item::state_name(item, now),
             attempt_count(item),
             match item.state.as_str() {
                 "Waiting" => format!(
@@ -201,14 +208,20 @@ fn message_json(message: Ulid, response: &ShowResponse) -> Value {
         json!({ "client_address": origin.client_address, "helo": origin.helo, "edge": origin.edge })
     });
     let items = response.items.iter().map(|item| {
+        let is_submitter = item.tenant == response.submitter_tenant;
         let recipients = recipients_of(item, response).map(|recipient| recipient.address.clone());
         item::to_json(&ItemSummary {
             recipients: recipients.collect(),
+            labels: response.labels.as_ref().filter(|_| is_submitter).cloned(),
             ..item.clone()
         })
     });
-    json!({
+    let mut all = json!({
         "message": message.to_string(), "finished": response.finished, "origin": origin,
         "items": items.collect::<Vec<_>>(), "recipients": recipients,
-    })
+    });
+    let labels = EventLabels::from_wire(response.labels.as_ref());
+    let send_at_ms = response.items.first().map_or(0, |item| item.send_at_ms);
+    SendOptionsJson::new(labels.as_deref(), send_at_ms, &response.original_sender).add_to(&mut all);
+    all
 }

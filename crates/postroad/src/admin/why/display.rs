@@ -62,8 +62,12 @@ pub fn format_suppression(entry: &SuppressionEntry) -> String {
     let end = entry
         .expires_ms
         .map_or("the entry is removed".into(), format_rfc3339);
+    let mail = match entry.class.as_str() {
+        "" => "mail".to_owned(),
+        class => format!("mail of the class {class}"),
+    };
     let format_finding = format!(
-        "{address} is on the suppression list of tenant {tenant} ({cause}) until {end}, so mail \
+        "{address} is on the suppression list of tenant {tenant} ({cause}) until {end}, so {mail} \
          from that tenant to this address is not sent; see `postroad suppress remove`"
     );
     format_labelled_lines(&[("Suppressed", format_finding)])
@@ -72,7 +76,7 @@ pub fn format_suppression(entry: &SuppressionEntry) -> String {
 pub fn suppression_json(entry: &SuppressionEntry) -> Value {
     json!({
         "tenant": entry.tenant, "address": entry.address, "cause": entry.cause.as_str(),
-        "expires_ms": entry.expires_ms,
+        "expires_ms": entry.expires_ms, "class": (!entry.class.is_empty()).then_some(&entry.class),
     })
 }
 

@@ -1,4 +1,5 @@
-//! Explains what a queue item is waiting for: a manual release, its retry time or its provider.
+//! Explains what a queue item is waiting for: a manual release, its send or retry time, or its
+//! provider.
 
 use proto::v1::{ItemSummary, ShowResponse};
 use serde_json::{Value, json};
@@ -16,6 +17,8 @@ use crate::settings::MessageSelector;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryStage {
     Held,
+    /// The send time that the submitter chose has not come.
+    Scheduled,
     /// The item was deferred, and its retry time has not come.
     Deferred,
     Due,
@@ -33,6 +36,7 @@ impl DeliveryStage {
             "Held" => DeliveryStage::Held,
             "Leased" => DeliveryStage::Leased,
             "Settled" => DeliveryStage::Settled,
+            _ if item::is_scheduled(item, now) => DeliveryStage::Scheduled,
             _ if !item.limit.is_empty() && !item.node.is_empty() => DeliveryStage::Due,
             _ if was_tried && item.due_ms > now => DeliveryStage::Deferred,
             _ => DeliveryStage::Due,
@@ -47,6 +51,7 @@ impl DeliveryStage {
     fn name(self) -> &'static str {
         match self {
             DeliveryStage::Held => "held",
+            DeliveryStage::Scheduled => "scheduled",
             DeliveryStage::Deferred => "deferred",
             DeliveryStage::Due => "due",
             DeliveryStage::Leased => "leased",
@@ -126,6 +131,20 @@ pub fn text(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> Str
             (
                 "Until",
                 format!("the item is released with `postroad queue release {id}`"),
+            ),
+        ]),
+        DeliveryStage::Scheduled => all.extend([
+            ("State", "scheduled".to_owned()),
+            (
+                "Delayed by",
+                "the send time that the sender chose".to_owned(),
+            ),
+            (
+                "Until",
+                format!(
+                    "{}; run `postroad queue drop {id}` to cancel it",
+                    format_future_time(item.send_at_ms, now)
+                ),
             ),
         ]),
         DeliveryStage::Deferred => all.extend([
@@ -299,6 +318,10 @@ mod tests {
             paused: "421 busy".into(),
             ..queued_item("Waiting", "", 0)
         };
+        let scheduled = ItemSummary {
+            send_at_ms: 60_000,
+            ..queued_item("Waiting", "", 60_000)
+        };
         let settled = queued_item("Settled", "its sender is told", 0);
         let (held, due) = (
             queued_item("Held", "held by eve", 0),
@@ -306,6 +329,10 @@ mod tests {
         );
         for (item, part) in [
             (&held, "held by eve\nUntil: the item is released"),
+            (
+                &scheduled,
+                "sender chose\nUntil: 1970-01-01T00:01:00Z (in 1m",
+            ),
             (&settled, "its sender is told\nDelayed by: nothing\n"),
             (&leased, "State: assigned to delivery-1"),
             (&due, "State: ready for delivery; not tried yet\n"),

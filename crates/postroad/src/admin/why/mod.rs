@@ -166,7 +166,10 @@ async fn find_suppressions(
         .buffered(CONCURRENT_QUERIES_MAX)
         .try_collect()
         .await?;
-    Ok(found.into_iter().flatten().collect())
+    let class = settings.class.as_deref();
+    let applies =
+        |entry: &SuppressionEntry| class.is_none_or(|class| entry.suppresses_class(class));
+    Ok(found.into_iter().flatten().filter(applies).collect())
 }
 
 async fn message(

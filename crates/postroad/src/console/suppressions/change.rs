@@ -7,8 +7,8 @@ use bytes::Bytes;
 use maud::{Markup, html};
 use suppression::file::{self, ImportOptions};
 use suppression::{
-    DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, normalize_tenant,
-    sanitize_single_line,
+    DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, normalize_class,
+    normalize_tenant, sanitize_single_line,
 };
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
@@ -35,6 +35,14 @@ pub fn parse_cause(params: &FormParams) -> Result<Option<SuppressionCause>, Fail
         found.ok_or_else(|| Failure::usage("Unknown suppression cause. Choose one from the list."))
     };
     params.get("cause").map(named).transpose()
+}
+
+/// Returns the form's traffic class, or an empty text for all classes.
+fn parse_class(params: &FormParams) -> Result<String, Failure> {
+    let class = params.get("class").map(normalize_class).transpose();
+    Ok(class
+        .map_err(|error| Failure::Usage(error.to_string()))?
+        .unwrap_or_default())
 }
 
 pub fn cause_options(params: &FormParams) -> Markup {
@@ -131,6 +139,10 @@ fn add_form_response(
             div.toolbar {
                 label.grow { "Address" input name="address" value=[form.get("address")] required; }
                 (tenant_field(console, form))
+                label {
+                    "Class"
+                    input name="class" size="12" placeholder="all" value=[form.get("class")];
+                }
                 label { "Cause" select name="cause" { (cause_options(form)) } }
                 label {
                     "Expires after (days)"
@@ -174,6 +186,7 @@ fn parse_entry(
     Ok(SuppressionEntry {
         tenant,
         address: normalize_address_arg(form_params.get("address").unwrap_or_default())?,
+        class: parse_class(form_params)?,
         cause: parse_cause(form_params)?.unwrap_or_default(),
         event: None,
         actor: author_name(),
@@ -209,7 +222,9 @@ async fn try_remove(console: &ConsoleState, form_params: &FormParams) -> Result<
     let tenant = selected_tenant(console, form_params)?;
     let address = normalize_address_arg(form_params.get("address").unwrap_or_default())?;
     let lists = SuppressionTable::open(&console.client).await?;
-    let removed = lists.remove(&tenant, &address).await?;
+    let removed = lists
+        .remove(&tenant, &address, &parse_class(form_params)?)
+        .await?;
     let done = if removed.is_some() {
         "removed"
     } else {
@@ -348,7 +363,7 @@ mod tests {
             (SuppressionCause::Bounce, Some(5 + 2 * DAY_MS))
         );
         assert!(entry("address=@a.example").is_err());
-        for wrong in ["days=0", "days=-1", "days=3651", "cause=x"] {
+        for wrong in ["days=0", "days=-1", "days=3651", "cause=x", "class=a+b"] {
             assert!(
                 entry(&format!("address=a@a.example&{wrong}")).is_err(),
                 "{wrong}"

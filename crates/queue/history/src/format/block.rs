@@ -3,7 +3,8 @@
 //! Each event is predicted from earlier ones: its envelope from the last event of the same message,
 //! and its detail from the last event of the same kind. A bit mask lists the fields that differ.
 //! Numbers are stored as deltas, and each distinct text once per field. Similar values share a byte
-//! stream, and LZ4 compresses each stream.
+//! stream, and LZ4 compresses each stream. A last stream holds the events' [`RowExtras`], and is
+//! left out if they have none.
 
 use std::collections::HashMap;
 
@@ -11,6 +12,7 @@ use events::EventKind;
 use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 use foldhash::fast::RandomState;
 
+use super::extras::RowExtras;
 use super::hex;
 use super::row::{
     ACCEPTED_TIME_FIELD, EVENT_NUMBER_FIELD, EVENT_TIME_FIELD, EventRow, FIRST_DETAIL_TEXT_FIELD,
@@ -89,6 +91,11 @@ impl<'a> FieldPredictor<'_, 'a> {
             .or(self.same_kind);
         model.map_or(&[], |model| model.texts[field])
     }
+
+    fn predict_extras(&self) -> RowExtras<'a> {
+        let model = self.same_message.or(self.previous);
+        model.map_or_else(RowExtras::default, |model| model.extras)
+    }
 }
 
 /// Divides the events of Raft log entries `first..=last` into blocks. The events of one entry stay
@@ -124,6 +131,7 @@ pub fn encode(span: &LogEntrySpan, rows: &[EventRow<'_>], out: &mut Vec<u8>) {
         });
     let mut messages = HashMap::with_capacity_and_hasher(rows.len(), RandomState::default());
     let mut kinds = [None; 1 << EVENT_KIND_BIT_COUNT];
+    let mut extras = rows.iter().any(|row| !row.extras.is_empty()).then(Vec::new);
     for (at, row) in rows.iter().enumerate() {
         let mut mask = row.kind as u32;
         let earlier = messages.insert(row.message, at);
@@ -165,6 +173,9 @@ pub fn encode(span: &LogEntrySpan, rows: &[EventRow<'_>], out: &mut Vec<u8>) {
                 put_varint(&mut streams[VARINTS_STREAM], 2 * position as u64 + 1);
             }
         }
+        if let Some(extras) = &mut extras {
+            row.extras.write(Some(&models.predict_extras()), extras);
+        }
         streams[FIELD_MASKS_STREAM].extend_from_slice(&mask.to_le_bytes());
     }
     for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(FIRST_HEX_DIGITS_STREAM..) {
@@ -174,7 +185,7 @@ pub fn encode(span: &LogEntrySpan, rows: &[EventRow<'_>], out: &mut Vec<u8>) {
         streams[field] = rest;
     }
     span.write(out);
-    for stream in &streams {
+    for stream in streams.iter().chain(&extras) {
         put_varint(out, stream.len() as u64);
         put_length_prefixed_bytes(out, &lz4_flex::block::compress(stream));
     }
@@ -184,6 +195,16 @@ pub fn encode(span: &LogEntrySpan, rows: &[EventRow<'_>], out: &mut Vec<u8>) {
 pub struct EventBlock {
     pub span: LogEntrySpan,
     streams: [Vec<u8>; STREAM_COUNT],
+    /// Empty if no event has extras.
+    extras: Vec<u8>,
+}
+
+fn read_stream(from: &mut VarintReader<'_>) -> Option<Vec<u8>> {
+    let (length, compressed): (usize, _) = (from.read_varint_as()?, from.read_prefixed_bytes()?);
+    if length > compressed.len() * LZ4_EXPANSION_RATIO_MAX {
+        return None;
+    }
+    lz4_flex::block::decompress(compressed, length).ok()
 }
 
 impl EventBlock {
@@ -192,21 +213,26 @@ impl EventBlock {
         let span = LogEntrySpan::read(&mut from).filter(|span| span.first <= span.last)?;
         let mut streams: [Vec<u8>; STREAM_COUNT] = Default::default();
         for stream in &mut streams {
-            let (length, compressed): (usize, _) =
-                (from.read_varint_as()?, from.read_prefixed_bytes()?);
-            if length > compressed.len() * LZ4_EXPANSION_RATIO_MAX {
-                return None;
-            }
-            *stream = lz4_flex::block::decompress(compressed, length).ok()?;
+            *stream = read_stream(&mut from)?;
         }
+        let extras = if from.0.is_empty() {
+            Vec::new()
+        } else {
+            read_stream(&mut from)?
+        };
         for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(FIRST_HEX_DIGITS_STREAM..) {
             streams[field] = hex::unpack_hex_digits(&streams[field], &streams[digits])?;
         }
-        Some(Self { span, streams })
+        Some(Self {
+            span,
+            streams,
+            extras,
+        })
     }
 
     pub fn decode_rows(&self) -> Option<Vec<EventRow<'_>>> {
         let mut streams = self.streams.each_ref().map(|stream| VarintReader(stream));
+        let mut extras = VarintReader(&self.extras);
         let mut known: [Vec<&[u8]>; TEXT_FIELD_COUNT] = Default::default();
         let mut kinds = [None; 1 << EVENT_KIND_BIT_COUNT];
         let mut rows: Vec<EventRow<'_>> =
@@ -259,6 +285,9 @@ impl EventBlock {
                 } else {
                     *text = known.get(value / 2)?;
                 }
+            }
+            if !self.extras.is_empty() {
+                row.extras = RowExtras::read(&mut extras, models.predict_extras())?;
             }
             if !(rows.last().map_or(self.span.first, EventRow::log_index)..=self.span.last)
                 .contains(&row.log_index())

@@ -35,6 +35,9 @@ enum IndexedEventField {
     Class = 9,
 }
 
+/// Seeds the hashes of tags, which are not an [`IndexedEventField`] because an event has several.
+const TAG_SEED: u64 = 10;
+
 /// Strips at least what `EventFilter::matches` ignores around a text: angle brackets and white
 /// space.
 fn trim_brackets_and_whitespace(text: &[u8]) -> &[u8] {
@@ -89,7 +92,13 @@ pub fn build_bloom_filter(rows: &[EventRow<'_>]) -> Vec<u8> {
     // The same sender, tenant and class recur often, and checking this set is cheaper than hashing
     // their keys again.
     let mut origins = HashSet::with_hasher(RandomState::default());
+    let mut tag_lists = HashSet::with_hasher(RandomState::default());
     for row in rows {
+        if let Some([tags, ..]) = row.extras.packed_labels()
+            && tag_lists.insert(tags)
+        {
+            keys.extend(row.extras.tags().map(|tag| hash(tag, TAG_SEED)));
+        }
         keys.insert(Kind.bloom_key(row));
         keys.insert(Message.bloom_key(row));
         keys.insert(MessageId.bloom_key(row));
@@ -115,7 +124,10 @@ pub fn build_bloom_filter(rows: &[EventRow<'_>]) -> Vec<u8> {
 /// has at least one key from every list. The keys only preselect candidates; `EventFilter::matches`
 /// makes the final decision.
 #[derive(Default)]
-pub struct BloomKeys(Vec<(IndexedEventField, Vec<u64>)>);
+pub struct BloomKeys {
+    lists: Vec<(IndexedEventField, Vec<u64>)>,
+    tag: Option<u64>,
+}
 
 impl BloomKeys {
     pub fn from_filter(filter: &EventFilter) -> Self {
@@ -183,23 +195,31 @@ impl BloomKeys {
             ),
         ];
         lists.retain(|(_, keys)| !keys.is_empty());
-        Self(lists)
+        let tag = filter
+            .tag
+            .as_ref()
+            .map(|tag| hash(tag.as_bytes(), TAG_SEED));
+        Self { lists, tag }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.lists.is_empty() && self.tag.is_none()
     }
 
     pub fn may_be_in_filter(&self, filter: &[u8]) -> bool {
         let has = |key: &u64| {
             bit_positions_for_key(*key, filter.len()).all(|(at, bit)| filter[at] & bit != 0)
         };
-        !filter.is_empty() && self.0.iter().all(|(_, keys)| keys.iter().any(has))
+        !filter.is_empty()
+            && self.tag.iter().all(has)
+            && self.lists.iter().all(|(_, keys)| keys.iter().any(has))
     }
 
     pub fn may_match_row(&self, row: &EventRow<'_>) -> bool {
-        self.0
+        let has_tag = |key| row.extras.tags().any(|tag| hash(tag, TAG_SEED) == key);
+        self.lists
             .iter()
             .all(|(field, keys)| keys.contains(&field.bloom_key(row)))
+            && self.tag.is_none_or(has_tag)
     }
 }

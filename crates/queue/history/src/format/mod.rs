@@ -4,6 +4,7 @@
 pub mod block;
 pub mod bloom;
 pub mod export;
+pub mod extras;
 pub mod frame;
 mod hex;
 pub mod rollup;

@@ -25,6 +25,29 @@ pub struct TenantClassHour<'a> {
     pub hour: u64,
 }
 
+impl<'a> TenantClassHour<'a> {
+    pub fn of_row(row: &EventRow<'a>) -> Self {
+        Self {
+            tenant: row.texts[TENANT_FIELD],
+            class: row.texts[MAIL_CLASS_FIELD],
+            hour: row.time_ms() / HOUR_MS,
+        }
+    }
+}
+
+/// Returns the recipient's domain as reports show it.
+pub fn lowercase_domain<'a>(row: &EventRow<'a>) -> Cow<'a, [u8]> {
+    let mut domain = Cow::from(
+        row.texts[RECIPIENT_DOMAIN_FIELD]
+            .get(1..)
+            .unwrap_or_default(),
+    );
+    if domain.iter().any(u8::is_ascii_uppercase) {
+        domain.to_mut().make_ascii_lowercase();
+    }
+    domain
+}
+
 /// A view of an encoded rollup: event counts by domain, tenant, class and hour.
 pub struct EventCountRollup<'a> {
     pub labels: Vec<TenantClassHour<'a>>,
@@ -117,21 +140,8 @@ pub fn keys_by_index<K>(known: HashMap<K, u32, RandomState>) -> Vec<K> {
 
 impl<'a> RollupBuilder<'a> {
     pub fn count_event_row(&mut self, row: &EventRow<'a>) {
-        let mut domain = Cow::from(
-            row.texts[RECIPIENT_DOMAIN_FIELD]
-                .get(1..)
-                .unwrap_or_default(),
-        );
-        if domain.iter().any(u8::is_ascii_uppercase) {
-            domain.to_mut().make_ascii_lowercase();
-        }
-        let domain = intern_key(&mut self.domains, domain);
-        let label = TenantClassHour {
-            tenant: row.texts[TENANT_FIELD],
-            class: row.texts[MAIL_CLASS_FIELD],
-            hour: row.time_ms() / HOUR_MS,
-        };
-        let label = intern_key(&mut self.labels, label);
+        let domain = intern_key(&mut self.domains, lowercase_domain(row));
+        let label = intern_key(&mut self.labels, TenantClassHour::of_row(row));
         if let Some(counter) = row.report_counter() {
             self.add_count(domain, label, counter, 1);
         }

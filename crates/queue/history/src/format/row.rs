@@ -5,9 +5,13 @@ use std::sync::Arc;
 
 use events::{
     AcceptanceDetails, BounceOrComplaint, CounterId, DeliveryAttempt, Event, EventDetail, EventId,
-    EventKind, Reason,
+    EventKind, EventLabels, Reason,
 };
 use message::Ulid;
+
+use super::extras::{
+    ORIGINAL_RECIPIENT_FIELD, ORIGINAL_SENDER_FIELD, RowExtras, SOURCE_ADDRESS_FIELD,
+};
 
 // Indexes into `EventRow::numbers`. They are part of the on-disk format.
 pub const LOG_INDEX_FIELD: usize = 0;
@@ -54,6 +58,7 @@ pub struct EventRow<'a> {
     pub message: [u8; 16],
     pub numbers: [u64; NUMERIC_FIELD_COUNT],
     pub texts: [&'a [u8]; TEXT_FIELD_COUNT],
+    pub extras: RowExtras<'a>,
 }
 
 /// Splits an address before its last `@`.
@@ -144,6 +149,7 @@ impl<'a> EventRow<'a> {
         let mut row = Self {
             kind: event.kind,
             message: event.message.to_bytes(),
+            extras: RowExtras::new(event),
             ..Self::default()
         };
         let (numbers, texts) = flatten_detail(&event.detail);
@@ -173,7 +179,8 @@ impl<'a> EventRow<'a> {
         row
     }
 
-    pub fn event(&self, shard: u32) -> Event {
+    /// Builds the event. `labels` is the decoded form of this row's labels.
+    pub fn event(&self, shard: u32, labels: Option<Arc<EventLabels>>) -> Event {
         Event {
             id: self.event_id(shard),
             time_ms: self.time_ms(),
@@ -187,6 +194,10 @@ impl<'a> EventRow<'a> {
             class: to_arc_str_lossy(self.texts[MAIL_CLASS_FIELD]),
             accepted_ms: self.numbers[ACCEPTED_TIME_FIELD],
             node: to_arc_str_lossy(self.texts[NODE_NAME_FIELD]),
+            labels,
+            send_at_ms: self.extras.send_at_ms,
+            original_sender: to_arc_str_lossy(self.extras.texts[ORIGINAL_SENDER_FIELD]),
+            original_recipient: to_arc_str_lossy(self.extras.texts[ORIGINAL_RECIPIENT_FIELD]),
             detail: self.decode_detail(),
         }
     }
@@ -208,6 +219,7 @@ impl<'a> EventRow<'a> {
                 number: number as u32,
                 host: name,
                 address,
+                source_address: to_arc_str_lossy(self.extras.texts[SOURCE_ADDRESS_FIELD]),
                 tls,
                 code: code as u16,
                 enhanced: status,
@@ -258,7 +270,7 @@ impl<'a> EventRow<'a> {
             self.kind,
             self.failure_reason(),
             self.time_ms()
-                .saturating_sub(self.numbers[ACCEPTED_TIME_FIELD]),
+                .saturating_sub(self.numbers[ACCEPTED_TIME_FIELD].max(self.extras.send_at_ms)),
         )
     }
 

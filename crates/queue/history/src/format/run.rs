@@ -4,6 +4,7 @@
 use events::EventKind;
 use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 
+use super::extras::RowExtras;
 use super::frame::{self, FrameType};
 use super::row::{EventRow, rows_in_range};
 use super::span::LogEntrySpan;
@@ -11,6 +12,8 @@ use super::span::LogEntrySpan;
 /// Size in bytes up to which adjacent runs of events are joined. A reader at the end of a shard
 /// decodes one whole run, and journal corruption loses one.
 const JOINED_BYTES_MAX: usize = 32 << 10;
+/// The bit in an event's kind that is set if its [`RowExtras`] follow its other fields.
+const HAS_EXTRAS_FLAG: u32 = 1 << 6;
 
 /// All events of a consecutive range of Raft log entries, encoded without compression.
 #[derive(Clone, Debug)]
@@ -42,9 +45,13 @@ impl EventRun {
     /// Appends events and extends the run's range to Raft log index `last`.
     pub fn extend<'a>(&mut self, last: u64, rows: impl IntoIterator<Item = EventRow<'a>>) {
         self.span.last = last;
+        // The first extras are stored in full, because they may be joined to any other run.
+        let mut model = None;
         for row in rows {
+            let has_extras = !row.extras.is_empty();
+            let flag = if has_extras { HAS_EXTRAS_FLAG } else { 0 };
             self.span.add_event(row.time_ms());
-            put_varint(&mut self.bytes, row.kind as u64);
+            put_varint(&mut self.bytes, (row.kind as u32 | flag).into());
             self.bytes.extend_from_slice(&row.message);
             row.numbers
                 .iter()
@@ -52,6 +59,10 @@ impl EventRun {
             row.texts
                 .iter()
                 .for_each(|text| put_length_prefixed_bytes(&mut self.bytes, text));
+            if has_extras {
+                row.extras.write(model.as_ref(), &mut self.bytes);
+                model = Some(row.extras);
+            }
         }
     }
 
@@ -86,9 +97,11 @@ impl EventRun {
 
     pub fn rows(&self) -> impl Iterator<Item = EventRow<'_>> {
         let mut from = VarintReader(&self.bytes);
+        let mut model = RowExtras::default();
         std::iter::from_fn(move || {
+            let kind: u32 = from.read_varint_as()?;
             let mut row = EventRow {
-                kind: EventKind::from_number(from.read_varint_as()?)?,
+                kind: EventKind::from_number(kind & !HAS_EXTRAS_FLAG)?,
                 message: from.read_array()?,
                 ..EventRow::default()
             };
@@ -97,6 +110,10 @@ impl EventRun {
             }
             for text in &mut row.texts {
                 *text = from.read_prefixed_bytes()?;
+            }
+            if kind & HAS_EXTRAS_FLAG != 0 {
+                model = RowExtras::read(&mut from, model)?;
+                row.extras = model;
             }
             Some(row)
         })

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use events::varint::put_length_prefixed_bytes;
 use events::{Event, EventFilter, EventId};
 
+use super::shared_labels::SharedLabels;
 use super::source::{QueryError, event_sources};
 use crate::format::bloom::BloomKeys;
 use crate::format::export::{self, RetentionFloor};
@@ -17,12 +18,16 @@ use crate::types::{EventPage, ExportedEvents};
 /// Maximum events that one read decodes before it returns a partial result. This limits a read to
 /// about a tenth of a second.
 const READ_EVENTS_MAX: u64 = 256 << 10;
+/// Bytes of labels after which a read returns a partial result. Webhooks keep pages in memory.
+const READ_LABEL_BYTES_MAX: usize = 2 << 20;
 /// Size in bytes after which an export of events to another replica ends with the current block.
 /// Well below the gRPC message limit.
 const EXPORT_SOFT_LIMIT_BYTES: usize = 1 << 20;
 /// Number of events after which an export to another replica ends, since the importer holds events
 /// uncompressed.
 const EXPORT_SOFT_LIMIT_EVENTS: usize = 16 << 10;
+/// Bytes of labels that count as one more event of an export: the size of an uncompressed event.
+const LABEL_BYTES_PER_EVENT: usize = 256;
 
 fn missing_ranges(shard: &ShardHistory) -> impl Iterator<Item = MissingEventRange> {
     shard.expired_range().into_iter().chain(shard.gaps())
@@ -70,13 +75,17 @@ fn scan_matching_events(
             && span.overlaps_time(filter.since_ms, filter.until_ms)
     };
     let (mut events, mut decoded) = (Vec::new(), 0);
+    let mut labels = SharedLabels::default();
     for (_, source) in event_sources(shard).filter(|(span, _)| wanted(span)) {
         for (span, place) in source
             .candidate_blocks(&keys)?
             .iter()
             .filter(|(span, _)| wanted(span))
         {
-            if events.len() == limit || decoded >= READ_EVENTS_MAX {
+            if events.len() == limit
+                || decoded >= READ_EVENTS_MAX
+                || labels.bytes() >= READ_LABEL_BYTES_MAX
+            {
                 return Ok((events, after.max(shard.cursor_after(span.first - 1))));
             }
             decoded += span.events;
@@ -85,7 +94,7 @@ fn scan_matching_events(
                     .iter()
                     .filter(|row| row.event_id(shard.number) > after && keys.may_match_row(row));
                 let mut found = rows
-                    .map(|row| row.event(shard.number))
+                    .map(|row| labels.event(row, shard.number))
                     .filter(|event| filter.matches(event));
                 events.extend(found.by_ref().take(limit - events.len()));
                 found.next()
@@ -150,7 +159,9 @@ pub fn export_events(
                     &mut encoded,
                 );
                 put_length_prefixed_bytes(&mut blocks, &encoded);
-                events += rows.len();
+                let labels = rows.iter().filter_map(|row| row.extras.packed_labels());
+                let label_bytes: usize = labels.flatten().map(<[u8]>::len).sum();
+                events += rows.len() + label_bytes / LABEL_BYTES_PER_EVENT;
             })?;
         }
     }

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use events::{Event, EventFilter, EventId};
 
+use super::shared_labels::SharedLabels;
 use super::source::{QueryError, event_sources};
 use crate::format::bloom::BloomKeys;
 use crate::format::span::LogEntrySpan;
 use crate::shard::ShardHistory;
+use crate::types::{Error, SEARCH_LABEL_BYTES_MAX};
 
 /// Collects the newest `limit` events that match `filter` during a search.
 struct NewestMatches<'a> {
@@ -53,6 +55,7 @@ pub fn find_newest_events(
         filter,
         limit,
     };
+    let mut labels = SharedLabels::default();
     let mut all = Vec::new();
     for shard in shards {
         shard
@@ -73,10 +76,17 @@ pub fn find_newest_events(
             place.with_decoded_rows(|rows| {
                 for row in rows.iter().rev().filter(|row| keys.may_match_row(row)) {
                     if row.time_ms() >= newest.earliest_relevant_ms() {
-                        newest.insert_if_matching(row.event(shard));
+                        newest.insert_if_matching(labels.event(row, shard));
                     }
                 }
             })?;
+            // The margin keeps the cleanups rare.
+            if labels.bytes() > SEARCH_LABEL_BYTES_MAX * 5 / 4 {
+                labels.drop_unused();
+                if labels.bytes() > SEARCH_LABEL_BYTES_MAX {
+                    return Err(QueryError::Other(Error::TooManyLabels));
+                }
+            }
         }
     }
     Ok(newest.events.into_values().collect())

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::matrix::ReportCounterMatrix;
 use super::source::{QueryError, segment_error_mapper};
+use super::tag_report::count_tagged_events;
 use crate::format::frame::FrameType;
 use crate::format::rollup::{
     self, EventCountRollup, HOUR_MS, TenantClassHour, intern_key, keys_by_index,
@@ -24,33 +25,19 @@ use crate::types::{Error, REPORT_ROWS_MAX};
 
 /// The tenant, class and hour that identify a report row. Dimensions that the report is not grouped
 /// by are empty or 0.
-type ReportGroupKey = (Vec<u8>, Vec<u8>, u64);
+pub type ReportGroupKey = (Vec<u8>, Vec<u8>, u64);
 
-struct ReportAggregator<'a> {
-    query: &'a ReportQuery,
-    part: DomainPartition,
+/// Selects the tenants, classes and hours of a query, and numbers their groups.
+pub struct ReportGroups<'a> {
+    pub query: &'a ReportQuery,
     hours: Range<u64>,
-    groups: HashMap<ReportGroupKey, u32, RandomState>,
-    /// Index of each report row, keyed by its group (tenant, class and hour) and a 128-bit hash of
-    /// its domain. Comparing domain names would cost another cache miss.
-    positions: HashMap<(u32, [u8; 16]), u32, RandomState>,
-    keys: Vec<(u32, Box<[u8]>)>,
-    counts: ReportCounterMatrix,
+    pub indexes: HashMap<ReportGroupKey, u32, RandomState>,
 }
 
-fn matches_filter(wanted: Option<&str>, value: &[u8]) -> bool {
-    wanted.is_none_or(|wanted| wanted.as_bytes().eq_ignore_ascii_case(value))
-}
-
-fn format_hour(hour: u64, format: &str) -> String {
-    let time = jiff::Timestamp::from_second(hour as i64 * 3600).unwrap_or(jiff::Timestamp::MAX);
-    time.strftime(format).to_string()
-}
-
-impl ReportAggregator<'_> {
+impl ReportGroups<'_> {
     /// Returns the index of the report group for this tenant, class and hour, or `None` if the
     /// query filters it out.
-    fn group_index_for_label(&mut self, label: &TenantClassHour<'_>) -> Option<u32> {
+    pub fn index_for_label(&mut self, label: &TenantClassHour<'_>) -> Option<u32> {
         let ReportQuery {
             group_by: by,
             tenant,
@@ -79,7 +66,7 @@ impl ReportAggregator<'_> {
                 (false, false) => 0,
             };
             intern_key(
-                &mut self.groups,
+                &mut self.indexes,
                 (
                     text(ReportDimension::Tenant, label.tenant),
                     text(ReportDimension::Class, label.class),
@@ -89,27 +76,69 @@ impl ReportAggregator<'_> {
         })
     }
 
+    /// Returns true if the query counts this lowercase recipient domain.
+    pub fn includes_domain(&self, domain: &[u8]) -> bool {
+        let wanted = self.query.domain.as_deref();
+        matches_filter(wanted.map(|wanted| wanted.trim_start_matches('@')), domain)
+    }
+}
+
+/// Returns the key of a report row, with one value for each of the query's dimensions.
+pub fn row_key(
+    query: &ReportQuery,
+    group: &ReportGroupKey,
+    domain: &[u8],
+    tag: &[u8],
+) -> Vec<String> {
+    let (tenant, class, hour) = group;
+    let key = query.group_by.iter().map(|dimension| match dimension {
+        ReportDimension::Domain => String::from_utf8_lossy(domain).into(),
+        ReportDimension::Tenant => String::from_utf8_lossy(tenant).into(),
+        ReportDimension::Class => String::from_utf8_lossy(class).into(),
+        ReportDimension::Tag => String::from_utf8_lossy(tag).into(),
+        ReportDimension::Day => format_hour(*hour, "%Y-%m-%d"),
+        ReportDimension::Hour => format_hour(*hour, "%Y-%m-%dT%H:00:00Z"),
+    });
+    key.collect()
+}
+
+struct ReportAggregator<'a> {
+    query: &'a ReportQuery,
+    part: DomainPartition,
+    groups: ReportGroups<'a>,
+    /// Index of each report row, keyed by its group (tenant, class and hour) and a 128-bit hash of
+    /// its domain. Comparing domain names would cost another cache miss.
+    positions: HashMap<(u32, [u8; 16]), u32, RandomState>,
+    keys: Vec<(u32, Box<[u8]>)>,
+    counts: ReportCounterMatrix,
+}
+
+fn matches_filter(wanted: Option<&str>, value: &[u8]) -> bool {
+    wanted.is_none_or(|wanted| wanted.as_bytes().eq_ignore_ascii_case(value))
+}
+
+fn format_hour(hour: u64, format: &str) -> String {
+    let time = jiff::Timestamp::from_second(hour as i64 * 3600).unwrap_or(jiff::Timestamp::MAX);
+    time.strftime(format).to_string()
+}
+
+impl ReportAggregator<'_> {
     /// Adds the counts of an encoded rollup to the report. Returns `None` if the rollup is corrupt.
     fn add_rollup(&mut self, bytes: &[u8]) -> Option<()> {
         let rollup = EventCountRollup::decode(bytes)?;
         let groups: Vec<_> = rollup
             .labels
             .iter()
-            .map(|label| self.group_index_for_label(label))
+            .map(|label| self.groups.index_for_label(label))
             .collect();
         let by_domain = self.query.group_by.contains(&ReportDimension::Domain);
-        let wanted = self
-            .query
-            .domain
-            .as_deref()
-            .map(|domain| domain.trim_start_matches('@'));
         // Decoding, lookups and additions are separate loops, so that the cache misses of each
         // overlap.
         let mut rows: Vec<(_, &[u8])> = Vec::with_capacity(bytes.len() / 24);
         let mut additions: Vec<(u32, CounterId, u64)> = Vec::with_capacity(bytes.len() / 4);
         rollup.domains(|domain, cells| {
             let hash = xxh3_128(domain);
-            if !self.part.contains(hash as u64) || !matches_filter(wanted, domain) {
+            if !self.part.contains(hash as u64) || !self.groups.includes_domain(domain) {
                 return Some(());
             }
             let (hash, domain) = if by_domain {
@@ -180,9 +209,9 @@ impl ReportAggregator<'_> {
     }
 
     fn merge(&mut self, other: Self) {
-        let groups: Vec<u32> = keys_by_index(other.groups)
+        let groups: Vec<u32> = keys_by_index(other.groups.indexes)
             .into_iter()
-            .map(|group| intern_key(&mut self.groups, group))
+            .map(|group| intern_key(&mut self.groups.indexes, group))
             .collect();
         for (row, (group, hash)) in keys_by_index(other.positions).into_iter().enumerate() {
             let at = self.find_or_insert_row((groups[group as usize], hash), &other.keys[row].1);
@@ -208,23 +237,14 @@ impl ReportAggregator<'_> {
         } else {
             0
         };
-        let groups = keys_by_index(self.groups);
+        let groups = keys_by_index(self.groups.indexes);
         table.total = self.counts.total_counts();
         for (row, (group, domain)) in self.keys.into_iter().enumerate() {
             if self.counts.accepted_count(row) < least {
                 continue;
             }
-            let (tenant, class, hour) = &groups[group as usize];
-            let key = self.query.group_by.iter().map(|dimension| match dimension {
-                ReportDimension::Domain => String::from_utf8_lossy(&domain).into(),
-                ReportDimension::Tenant => String::from_utf8_lossy(tenant).into(),
-                ReportDimension::Class => String::from_utf8_lossy(class).into(),
-                ReportDimension::Day => format_hour(*hour, "%Y-%m-%d"),
-                ReportDimension::Hour => format_hour(*hour, "%Y-%m-%dT%H:00:00Z"),
-            });
-            table
-                .rows
-                .push((key.collect(), self.counts.row_counts(row)));
+            let key = row_key(self.query, &groups[group as usize], &domain, &[]);
+            table.rows.push((key, self.counts.row_counts(row)));
         }
         table.sort_and_keep_top_rows(top);
     }
@@ -232,10 +252,11 @@ impl ReportAggregator<'_> {
 
 /// Aggregates the shards in two halves, using a second thread if one can be started. Each thread
 /// needs its own table in memory, so at most two are used.
-fn aggregate_on_two_threads<'a>(
+fn aggregate_on_two_threads<T: Send>(
     shards: &[Arc<ShardHistory>],
-    sum: impl Fn(&[Arc<ShardHistory>]) -> Result<ReportAggregator<'a>, QueryError> + Sync,
-) -> Result<ReportAggregator<'a>, QueryError> {
+    sum: impl Fn(&[Arc<ShardHistory>]) -> Result<T, QueryError> + Sync,
+    merge: fn(&mut T, T),
+) -> Result<T, QueryError> {
     if shards.len() < 2 {
         return sum(shards);
     }
@@ -247,8 +268,7 @@ fn aggregate_on_two_threads<'a>(
         };
         let mut whole = sum(first)?;
         let half = helper.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-        whole.merge(half);
-        whole.check_row_limit()?;
+        merge(&mut whole, half);
         Ok(whole)
     })
 }
@@ -265,26 +285,36 @@ pub fn compute_report(
     };
     let hours = query.since_ms / HOUR_MS..end.div_ceil(HOUR_MS);
     let (since_ms, until_ms) = (hours.start * HOUR_MS, hours.end.saturating_mul(HOUR_MS));
-    let mut table = ReportTable {
-        since_ms,
-        until_ms: until_ms.min(unix_ms()),
-        ..ReportTable::default()
+    let groups = || ReportGroups {
+        query,
+        hours: hours.clone(),
+        indexes: HashMap::default(),
     };
-    let sum = aggregate_on_two_threads(shards, |half| {
-        let mut sum = ReportAggregator {
-            query,
-            part,
-            hours: hours.clone(),
-            groups: HashMap::default(),
-            positions: HashMap::default(),
-            keys: Vec::new(),
-            counts: ReportCounterMatrix::default(),
+    let mut table = ReportTable::default();
+    if query.uses_tags() {
+        let sum = |half: &[_]| count_tagged_events(half, groups(), part, since_ms..until_ms);
+        table = aggregate_on_two_threads(shards, sum, ReportTable::merge)?;
+        table.sort_and_keep_top_rows(query.top);
+    } else {
+        let sum = |half: &[Arc<ShardHistory>]| {
+            let mut sum = ReportAggregator {
+                query,
+                part,
+                groups: groups(),
+                positions: HashMap::default(),
+                keys: Vec::new(),
+                counts: ReportCounterMatrix::default(),
+            };
+            for shard in half {
+                sum.add_shard(shard, since_ms, until_ms)?;
+            }
+            Ok(sum)
         };
-        for shard in half {
-            sum.add_shard(shard, since_ms, until_ms)?;
-        }
-        Ok(sum)
-    })?;
+        let sum = aggregate_on_two_threads(shards, sum, ReportAggregator::merge)?;
+        sum.check_row_limit()?;
+        sum.write_into_table(&mut table);
+    }
+    (table.since_ms, table.until_ms) = (since_ms, until_ms.min(unix_ms()));
     for shard in shards {
         let gaps = shard
             .gaps()
@@ -296,6 +326,5 @@ pub fn compute_report(
         }
     }
     table.since_ms = table.since_ms.min(table.until_ms);
-    sum.write_into_table(&mut table);
     Ok(table)
 }

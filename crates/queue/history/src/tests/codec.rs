@@ -8,6 +8,7 @@ use crate::format::row::EventRow;
 use crate::format::run::EventRun;
 use crate::format::span::LogEntrySpan;
 use crate::format::{rollup, segment};
+use crate::query::SharedLabels;
 
 #[test]
 fn codecs_round_trip_and_tolerate_corrupt_input() {
@@ -20,7 +21,7 @@ fn codecs_round_trip_and_tolerate_corrupt_input() {
         let rows: Vec<_> = log.events.iter().map(EventRow::new).collect();
         assert!(
             rows.iter()
-                .map(|row| row.event(0))
+                .map(|row| SharedLabels::default().event(row, 0))
                 .eq(log.events.iter().cloned())
         );
         let (mut packed, mut journal, mut sum) =
@@ -61,7 +62,11 @@ fn codecs_round_trip_and_tolerate_corrupt_input() {
                 .as_ref()
                 .and_then(EventBlock::decode_rows)
             {
-                assert!(rows.iter().map(|row| row.event(0).id.index).is_sorted());
+                assert!(
+                    rows.iter()
+                        .map(|row| row.event(0, None).id.index)
+                        .is_sorted()
+                );
             }
             assert!(
                 EventRun::scan_journal(&journal)
@@ -74,7 +79,8 @@ fn codecs_round_trip_and_tolerate_corrupt_input() {
 }
 
 /// Pins the on-disk format by its hash. If the hash changes, existing files become unreadable,
-/// unless only the LZ4 compressor changed.
+/// unless only the LZ4 compressor changed. It also shows that earlier releases can read events
+/// without the fields of storage version 6.
 #[test]
 fn on_disk_format_version_1_is_stable() {
     let event = Event {
@@ -102,6 +108,7 @@ fn on_disk_format_version_1_is_stable() {
             duration_ms: 7,
             ..DeliveryAttempt::default()
         }),
+        ..Event::default()
     };
     let mut builder = segment::SegmentBuilder::default();
     builder.add_rows(1, 9, &[EventRow::new(&event)]);

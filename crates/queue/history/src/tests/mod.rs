@@ -3,6 +3,7 @@
 
 mod codec;
 mod faults;
+mod labels;
 mod model;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use events::{
     AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventCounts, EventDetail,
-    EventFilter, EventId, EventKind, Reason, ReportDimension, ReportQuery,
+    EventFilter, EventId, EventKind, EventLabels, Reason, ReportDimension, ReportQuery,
 };
 use message::Ulid;
 use rand::rngs::StdRng;
@@ -67,6 +68,7 @@ fn random_detail(rng: &mut StdRng, kind: EventKind) -> EventDetail {
             number: rng.random(),
             host: random_text(rng),
             address: random_text(rng),
+            source_address: "".into(),
             tls: random_text(rng),
             code: rng.random(),
             enhanced: random_text(rng),
@@ -78,6 +80,27 @@ fn random_detail(rng: &mut StdRng, kind: EventKind) -> EventDetail {
             ambiguous: rng.random(),
             supersedes_failure: rng.random(),
         }),
+    }
+}
+
+fn add_random_extras(rng: &mut StdRng, event: &mut Event) {
+    let message = event.message.timestamp_ms();
+    let tags = &["receipt", "Receipt", "eu"][message as usize % 4..];
+    if !tags.is_empty() && &*event.tenant != "blog" {
+        let order = message.to_string();
+        let labels = EventLabels::new(tags.iter().copied(), [("order", &*order)], tags[0]);
+        event.labels = Some(labels.into());
+    }
+    if message.is_multiple_of(7) {
+        event.send_at_ms = event.accepted_ms + 50_000;
+        event.original_sender = "root".into();
+    }
+    if rng.random_bool(0.1) {
+        event.original_recipient = random_text(rng);
+        match &mut event.detail {
+            EventDetail::Attempt(attempt) => attempt.source_address = random_text(rng),
+            _ => event.kind = EventKind::Unsubscribed,
+        }
     }
 }
 
@@ -117,9 +140,13 @@ impl TestEventLog {
                     accepted_ms: time_ms - rng.random_range(0..100_000),
                     node: random_text(rng),
                     detail: random_detail(rng, kind),
+                    ..Event::default()
                 });
             }
         }
+        // The first third of the log stands for the time before storage version 6.
+        let newer = events.iter_mut().filter(|event| event.id.index > last / 3);
+        newer.for_each(|event| add_random_extras(rng, event));
         Self {
             shard,
             last,
@@ -221,20 +248,31 @@ fn assert_report_matches_events(
             && is(&query.tenant, &event.tenant)
             && is(&query.class, &event.class)
             && is(&query.domain, &domain)
+            && query
+                .tag
+                .as_deref()
+                .is_none_or(|wanted| event.tags().any(|tag| tag == wanted))
         {
             let hour = || {
                 jiff::Timestamp::from_millisecond(hour_ms as i64)
                     .unwrap()
                     .to_string()
             };
-            let key = query.group_by.iter().map(|dimension| match dimension {
-                ReportDimension::Domain => domain.clone(),
-                ReportDimension::Tenant => event.tenant.to_string(),
-                ReportDimension::Class => event.class.to_string(),
-                ReportDimension::Day => hour()[..10].to_owned(),
-                ReportDimension::Hour => hour(),
-            });
-            rows.entry(key.collect()).or_default().count_event(event);
+            let mut tags: Vec<&str> = event.tags().collect();
+            if tags.is_empty() || !query.group_by.contains(&ReportDimension::Tag) {
+                tags = vec![""];
+            }
+            for tag in tags {
+                let key = query.group_by.iter().map(|dimension| match dimension {
+                    ReportDimension::Tag => tag.to_owned(),
+                    ReportDimension::Domain => domain.clone(),
+                    ReportDimension::Tenant => event.tenant.to_string(),
+                    ReportDimension::Class => event.class.to_string(),
+                    ReportDimension::Day => hour()[..10].to_owned(),
+                    ReportDimension::Hour => hour(),
+                });
+                rows.entry(key.collect()).or_default().count_event(event);
+            }
             total.count_event(event);
             *kinds.entry(event.kind).or_default() += 1;
         }

@@ -274,7 +274,7 @@ impl History {
         });
         match done.await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error @ history::Error::TooManyRows)) => {
+            Ok(Err(error @ (history::Error::TooManyRows | history::Error::TooManyLabels))) => {
                 Err(Status::out_of_range(error.to_string()))
             }
             Ok(Err(error)) => Err(Status::unavailable(error.to_string())),

@@ -78,11 +78,11 @@ impl History {
     }
 
     fn encode(&self, events: &[Event]) -> Vec<v1::Event> {
-        events
-            .iter()
-            .filter(|event| self.is_visible_to_clients(event))
-            .map(v1::Event::from)
-            .collect()
+        events::encode_events(
+            events
+                .iter()
+                .filter(|event| self.is_visible_to_clients(event)),
+        )
     }
 }
 
@@ -122,13 +122,14 @@ impl history_server::History for History {
         // Fetch one extra result per shard, because each shard may have one gap marker (before the
         // start of its history) that is filtered out.
         let wanted = limit + self.changes.len();
-        let found = self
+        let mut found = self
             .run_blocking_query(&self.searches, move |store| {
                 store.find_events(&shards, &filter, wanted)
             })
             .await?;
-        let mut events = self.encode(&found);
-        events.drain(..events.len().saturating_sub(limit));
+        // Cut before encoding, because only a message's first encoded event has its labels.
+        found.retain(|event| self.is_visible_to_clients(event));
+        let events = events::encode_events(&found[found.len().saturating_sub(limit)..]);
         Ok(Response::new(v1::FindEventsResponse { events }))
     }
 

@@ -45,6 +45,7 @@ impl Records for GrpcServices {
         }
         let batch = batch_from_request(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let needed_version = batch.min_version();
         let quota = queue::SUPPRESSION_LIST_BYTES_MAX / u64::from(self.shards);
         let answer = self
             .send_records_call(shard, |to| RecordsCall::Write(batch, quota, to))
@@ -56,8 +57,7 @@ impl Records for GrpcServices {
         // Clients learn of a new state machine version shortly before the shards have upgraded to
         // it, so return a retryable error.
         if answer.outcome() == v1::WriteRecordsOutcome::OldFormat
-            && self.directory.allowed_state_machine_version()
-                >= queue::version::KEY_VALUE_RECORDS_VERSION
+            && self.directory.allowed_state_machine_version() >= needed_version
         {
             return Err(Status::unavailable(answer.text));
         }

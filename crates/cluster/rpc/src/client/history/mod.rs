@@ -5,6 +5,7 @@
 
 mod read;
 mod replicas;
+mod trace;
 
 use std::time::Duration;
 
@@ -16,10 +17,11 @@ use futures::future::try_join_all;
 
 use super::{CallError, QueueClient, REQUEST_RETRY_TIMEOUT};
 use proto::v1;
+use proto::version::SEND_OPTIONS;
 pub use read::{EventPage, HISTORY_WAIT_MAX};
 use replicas::{HistoryCallError, ShardsByNodeAddress};
 
-/// Maximum events per response, up to 20 MB on the wire.
+/// Maximum events per response, up to 20 MB on the wire without tags and metadata.
 pub const HISTORY_EVENTS_MAX: usize = 10_000;
 
 /// Timeout for a search or report. A query that cannot use an index scans a week of events.
@@ -93,6 +95,15 @@ impl HistoryClient {
     /// Computes an exact aggregate table of mail events over all shards.
     pub async fn aggregate_events(&self, query: &ReportQuery) -> Result<ReportTable, CallError> {
         let shards = self.shard_numbers().await?;
+        let version = self.client.current_topology().state_machine();
+        if query.uses_tags() && version < SEND_OPTIONS {
+            return Err(CallError::Declined {
+                text: format!(
+                    "reports by tag need storage version {SEND_OPTIONS}; upgrade all nodes and \
+                     run `postroad upgrade finish`"
+                ),
+            });
+        }
         let has_gap = |table: &ReportTable| !table.gaps.is_empty();
         self.query_with_failover(
             &shards,
@@ -108,11 +119,12 @@ impl HistoryClient {
         filter: &EventFilter,
         limit: usize,
     ) -> Result<Vec<Event>, HistoryCallError> {
+        let filter = v1::EventFilter::from(filter);
         let mut calls = Vec::new();
         for (address, shards) in plan {
             let request = v1::FindEventsRequest {
                 shards,
-                filter: Some(filter.into()),
+                filter: Some(filter.clone()),
                 limit: limit as u64,
             };
             calls.push(self.call_history_node(
@@ -123,7 +135,7 @@ impl HistoryClient {
         }
         let mut events = Vec::new();
         for answer in try_join_all(calls).await? {
-            events.extend(decode_events(answer.events)?);
+            events.extend(decode_events(answer.events, Some(&filter))?);
         }
         events.sort_by_key(|event| (event.time_ms, event.id));
         Ok(events.split_off(events.len().saturating_sub(limit)))
@@ -190,7 +202,15 @@ impl HistoryClient {
     }
 }
 
-fn decode_events(events: Vec<v1::Event>) -> Result<Vec<Event>, HistoryCallError> {
-    let events: Result<_, _> = events.into_iter().map(Event::try_from).collect();
-    events.map_err(|error| HistoryCallError::Declined(error.to_string()))
+fn decode_events(
+    events: Vec<v1::Event>,
+    filter: Option<&v1::EventFilter>,
+) -> Result<Vec<Event>, HistoryCallError> {
+    let mut events = events::decode_events(events)
+        .map_err(|error| HistoryCallError::Declined(error.to_string()))?;
+    // A node from before storage version 6 ignores the tag filter, and has no events with tags.
+    if filter.is_some_and(|filter| filter.tag.is_some()) {
+        events.retain(|event| event.labels.is_some() || event.kind == EventKind::Gap);
+    }
+    Ok(events)
 }

@@ -99,13 +99,14 @@ impl HistoryClient {
         request: v1::ReadEventsRequest,
     ) -> Result<EventPage, HistoryCallError> {
         let timeout = REQUEST_RETRY_TIMEOUT + Duration::from_millis(request.wait_ms);
+        let filter = request.filter.clone();
         let answer = self
             .call_history_node(address, timeout, |mut node| async move {
                 node.read(request).await
             })
             .await?;
         Ok(EventPage {
-            events: decode_events(answer.events)?,
+            events: decode_events(answer.events, filter.as_ref())?,
             next: answer.next.unwrap_or_default().into(),
             at_end: answer.at_end,
         })

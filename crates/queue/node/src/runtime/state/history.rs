@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::history_service::History;
-use events::{Event, EventDetail, Reason};
+use events::{Event, EventDetail, EventKind, Reason};
 use leader::ClockOffset;
 use queue::{Command, Effect, LogEntry, Timestamp};
 use replica::state::GroupState;
@@ -70,9 +70,9 @@ fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
     let wall = |ms| offset.to_wall_ms(Timestamp(ms));
     event.time_ms = wall(event.time_ms);
     match &mut event.detail {
-        // For a feedback event, the acceptance time comes from a delivery node and is already
-        // wall-clock time.
+        // The acceptance time of an event that a client added is already wall-clock time.
         EventDetail::Feedback(_) => return,
+        _ if event.kind == EventKind::Unsubscribed => return,
         EventDetail::Attempt(attempt) => attempt.retry_at_ms = wall(attempt.retry_at_ms),
         _ => {}
     }

@@ -87,10 +87,15 @@ pub fn batch_from_request(request: v1::WriteRecordsRequest) -> Result<RecordBatc
     }
     check_limit("writes", total_bytes, "bytes", RECORD_WRITE_BYTES_MAX)?;
     let batch = from_wire(v1::RecordsCommand { writes, events })?;
-    let is_feedback =
-        |event: &Event| matches!(event.kind, EventKind::LateBounce | EventKind::Complained);
+    let is_feedback = |event: &Event| {
+        matches!(
+            event.kind,
+            EventKind::LateBounce | EventKind::Complained | EventKind::Unsubscribed
+        )
+    };
     if !batch.events.iter().all(is_feedback) {
-        let problem = "clients can add only late bounce and complaint events to the event history";
+        let problem =
+            "clients can add only late bounces, complaints and unsubscribes to the history";
         return Err(invalid_field_error("events", problem.to_owned()));
     }
     check_limit(
@@ -179,6 +184,23 @@ mod tests {
         ] {
             let error = batch_from_request(request).unwrap_err().to_string();
             assert!(error.starts_with(words), "{error}");
+        }
+    }
+
+    #[test]
+    fn labels_and_unsubscribes_need_version_6() {
+        let mut labeled = request(1, 1, 1, EventKind::LateBounce);
+        labeled.events[0].labels = Some(events::EventLabels::new(["a"], [], "").to_wire());
+        for request in [labeled, request(1, 1, 1, EventKind::Unsubscribed)] {
+            let entry = LogEntry {
+                time: Timestamp(1),
+                command: Command::Records(batch_from_request(request).unwrap()),
+            };
+            assert_eq!(decode(&encode(&entry), 6).unwrap(), entry);
+            assert!(matches!(
+                decode(&encode(&entry), 5),
+                Err(WireError::Version { .. })
+            ));
         }
     }
 }
