@@ -23,7 +23,7 @@ use message::trace::{ReceivedField, ReceivedProtocol};
 use message::{DsnNotifyFlags, Envelope, Reply, Ulid};
 use policy::RecipientAdmission;
 use proto::v1::MessageFacts;
-use rpc::client::{APPEND_DEADLINE, AppendResult, QueueClient};
+use rpc::client::{AppendResult, QueueClient, message_id_for_key};
 use smtp::server::CommitRequest;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -35,7 +35,7 @@ use crate::append_core::{
     MessagePlacement, OutgoingMessage, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection,
     outcome_from_append_result,
 };
-use crate::append_request::{self, RequiredExtensions};
+use crate::append_request::{self, RequiredExtensions, StoredOptions};
 use crate::buffer_budget::BufferBudget;
 use crate::chunk_sizes::ChunkSizeTracker;
 use crate::header_repair::HeaderRepair;
@@ -57,12 +57,14 @@ pub(crate) struct QueueAppender {
     /// Name of this node.
     pub node: Arc<str>,
     pub flush_delay: Duration,
+    /// How long each call to the queue is retried.
+    pub queue_timeout: Duration,
     pub runs: StickyShardSelector,
 }
 
-/// The SMTP client that a message comes from.
+/// The client that a message comes from.
 #[derive(Clone, Debug)]
-pub(crate) struct SmtpClientInfo {
+pub(crate) struct ClientInfo {
     pub address: IpAddr,
     pub helo: String,
     pub protocol: ReceivedProtocol,
@@ -83,8 +85,14 @@ pub(crate) struct IncomingMessage {
     envelope: Arc<Envelope>,
     /// The policy decision under which each recipient was accepted.
     admissions: Vec<RecipientAdmission>,
-    client: SmtpClientInfo,
+    client: ClientInfo,
     arrived_ms: u64,
+    /// Maximum size of the client's content in bytes.
+    pub(crate) message_bytes_max: u64,
+    /// The send options. They must be set before the message has an ID.
+    pub(crate) options: Option<Box<StoredOptions>>,
+    /// The digest of the HTTP request, stored with its idempotency key.
+    pub(crate) request_digest: [u8; 32],
     pub(crate) header: HeaderRepair,
     /// The content inspection, or `None` if the content is not inspected.
     pub(crate) inspection: Option<Box<MessageInspection>>,
@@ -135,10 +143,10 @@ impl QueueAppender {
 
     /// Starts receiving the content for `envelope`, of at most `bytes_max` bytes.
     pub fn begin_message(
-        &self,
+        self,
         envelope: Arc<Envelope>,
         admissions: Vec<RecipientAdmission>,
-        client: SmtpClientInfo,
+        client: ClientInfo,
         bytes_max: u64,
     ) -> IncomingMessage {
         let arrived_ms = unix_ms();
@@ -163,23 +171,26 @@ impl QueueAppender {
         };
         let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT_BYTES);
         buffer.extend_from_slice(&leading);
-        let bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
+        let stored_bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
         IncomingMessage {
-            appender: self.clone(),
             envelope,
             admissions,
             client,
             arrived_ms,
+            message_bytes_max: bytes_max,
+            options: None,
+            request_digest: [0; 32],
             header,
             inspection: None,
             outgoing,
             buffer,
             reservation: self.memory.empty_reservation(),
             chunk_started: Instant::now(),
-            chunk_sizes: ChunkSizeTracker::new(bytes_max),
+            chunk_sizes: ChunkSizeTracker::new(stored_bytes_max),
             in_flight: None,
             queued: false,
             failed: None,
+            appender: self,
         }
     }
 }
@@ -251,6 +262,16 @@ impl IncomingMessage {
         self.failed.is_some()
     }
 
+    /// Returns the reply and reason label if the message has failed. It must then be dropped.
+    pub fn take_failure(&mut self) -> Option<(Reply, &'static str)> {
+        self.failed.take()
+    }
+
+    /// Returns the name with which the client greeted.
+    pub fn helo(&self) -> &str {
+        &self.client.helo
+    }
+
     /// Returns the envelope that will be sent to the queue.
     pub fn envelope(&self) -> &Envelope {
         &self.envelope
@@ -315,7 +336,8 @@ impl IncomingMessage {
         let facts = self.build_message_facts(placement.id, commit, priority);
         let content = std::mem::take(&mut self.buffer).freeze();
         let append = self.outgoing.final_request(facts, content);
-        let result = self.appender.queue.append(placement.shard, append).await;
+        let (queue, timeout) = (&self.appender.queue, self.appender.queue_timeout);
+        let result = queue.append_within(placement.shard, append, timeout).await;
         let outcome = outcome_from_append_result(placement.id, result);
         self.queued = matches!(outcome, AppendOutcome::Queued(_));
         outcome
@@ -347,13 +369,13 @@ impl IncomingMessage {
         let data = std::mem::take(&mut self.buffer).freeze();
         self.chunk_sizes.record_chunk(data.len());
         let chunk = self.outgoing.chunk_request(placement, data);
-        let queue = self.appender.queue.clone();
+        let (queue, timeout) = (self.appender.queue.clone(), self.appender.queue_timeout);
         let share = std::mem::replace(
             &mut self.reservation,
             self.appender.memory.empty_reservation(),
         );
         self.in_flight = Some(tokio::spawn(async move {
-            let result = queue.append(placement.shard, chunk).await;
+            let result = queue.append_within(placement.shard, chunk, timeout).await;
             drop(share);
             result
         }));
@@ -381,7 +403,7 @@ impl IncomingMessage {
     pub(crate) fn mark_failed(&mut self, reply: Reply, reason: &'static str) {
         self.failed = Some((reply, reason));
         self.inspection = None;
-        if matches!(self.header, HeaderRepair::Collecting(..)) {
+        if self.is_collecting_header() {
             self.header = HeaderRepair::Passthrough;
         }
         self.buffer = BytesMut::new();
@@ -396,7 +418,8 @@ impl IncomingMessage {
 
     /// Assigns the message ID, and with it the queue shard. If `joins_run` is set, the message goes
     /// to the same shard as other recent messages. That is set only for messages sent in a single
-    /// request, because chunked uploads would compete for that shard's upload limit.
+    /// request, because chunked uploads would compete for that shard's upload limit. An idempotency
+    /// key overrides both: only its own shard remembers it.
     async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<MessagePlacement> {
         if let Some(placement) = self.outgoing.placement() {
             return Some(placement);
@@ -404,16 +427,21 @@ impl IncomingMessage {
         let queue = &self.appender.queue;
         let mut view = queue.current_topology();
         if view.shard_count() == 0 {
-            view = queue.wait_for_topology(APPEND_DEADLINE).await.ok()?;
+            view = queue
+                .wait_for_topology(self.appender.queue_timeout)
+                .await
+                .ok()?;
         }
         let mut random = rand::random();
-        if joins_run {
+        let key = self.options.as_ref().and_then(|it| it.key.as_ref());
+        if joins_run && key.is_none() {
             random = self
                 .appender
                 .runs
                 .set_shard_byte(random, view.shard_count(), Instant::now());
         }
         let id = queue.new_message_id(unix_ms(), random);
+        let id = key.map_or(id, |key| message_id_for_key(id, &key.hash));
         let shard = view.shard_of_message(id);
         let placement = MessagePlacement { id, shard };
         self.outgoing.assign_id(placement, &mut self.buffer);
@@ -429,6 +457,9 @@ impl IncomingMessage {
         facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;
         facts.arrived_ms = self.arrived_ms;
         facts.priority = priority.into();
+        if let Some(options) = &self.options {
+            options.add_to(&mut facts, header, self.request_digest);
+        }
         let origin = facts.origin.take().unwrap_or_default();
         let node = &self.appender.node;
         facts.origin = Some(append_request::origin_with_client_details(

@@ -26,6 +26,11 @@ const MESSAGE_ID_PLACEHOLDER: &str = "00000000000000000000000000";
 pub enum AppendOutcome {
     /// A majority of replicas has the message on disk.
     Queued(Ulid),
+    /// Nothing was queued, because the message with this ID has the same idempotency key and
+    /// request digest. A majority of replicas has that message on disk.
+    Duplicate(Ulid),
+    /// Nothing was queued, because the idempotency key was used with another request digest.
+    KeyConflict,
     /// The message was not queued. Holds the reply for the client and a reason label for metrics
     /// and logs.
     Refused(Option<Ulid>, Reply, &'static str),
@@ -218,6 +223,10 @@ impl OutgoingMessage {
 pub fn outcome_from_append_result(id: Ulid, result: AppendResult) -> AppendOutcome {
     match result {
         AppendResult::Created | AppendResult::AlreadyQueued => AppendOutcome::Queued(id),
+        // An earlier attempt of this very append may have recorded the key.
+        AppendResult::Duplicate(original) if original == id => AppendOutcome::Queued(id),
+        AppendResult::Duplicate(original) => AppendOutcome::Duplicate(original),
+        AppendResult::KeyConflict => AppendOutcome::KeyConflict,
         AppendResult::TimedOut { unknown: true } => AppendOutcome::Unknown(id),
         other => {
             let (reply, reason) = chunk_rejection(other).unwrap_or((Reply::try_again(), "error"));

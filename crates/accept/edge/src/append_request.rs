@@ -1,14 +1,20 @@
-//! Converts a message's envelope and origin to the metadata of an append request.
+//! Converts a message's envelope, origin and options to the metadata of an append request.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use message::header::HeaderSummary;
+use message::labels::Labels;
 use message::{Envelope, Mailbox, RecipientDsnParams, ReversePath, Ulid};
 use policy::RecipientAdmission;
-use proto::v1::{ItemFacts, MessageFacts, Origin, Owner, RecipientFacts};
+use proto::limits::SUBJECT_BYTES_MAX;
+use proto::v1::{
+    Idempotency, ItemFacts, MessageFacts, MetadataEntry, Origin, Owner, RecipientFacts,
+};
 use smtp::server::CommitRequest;
 
-use crate::append::SmtpClientInfo;
+use crate::append::ClientInfo;
 
 /// Maximum recipients per queue item (one message to one destination). Every next hop must accept
 /// this many in one transaction (RFC 5321 section 4.5.3.1.8).
@@ -16,9 +22,12 @@ const ITEM_RECIPIENTS_MAX: usize = 100;
 /// Maximum size of a message's metadata in bytes. A queue log entry has room for 256 KiB of
 /// metadata, and the shard leader needs part of that for its own fields.
 const METADATA_BYTES_MAX: usize = 240 << 10;
-/// Bytes reserved for metadata other than recipients: return path, origin and names, each bounded
-/// by RFC 5321 or the schema.
+/// Bytes reserved for metadata other than recipients: return path, origin, names and subject, each
+/// bounded by RFC 5321 or the schema, and the first [`LABEL_BYTES_FIXED`] of the labels.
 const METADATA_BYTES_FIXED: usize = 8 << 10;
+/// Encoded bytes of tags and metadata that always fit. In SMTP they arrive after the recipients,
+/// which may have used up their part.
+const LABEL_BYTES_FIXED: usize = 4 << 10;
 /// Encoding overhead in bytes per recipient or item: two tags with lengths of up to three bytes.
 const PROTOBUF_FIELD_OVERHEAD_BYTES: usize = 8;
 
@@ -30,15 +39,12 @@ const HOLD_REASON_BYTES_MIN: usize = 4;
 
 const _: () = assert!(METADATA_BYTES_FIXED < METADATA_BYTES_MAX);
 
-/// Bytes still available for an SMTP transaction's recipients in the queue log entry that will
-/// store the message.
-#[derive(Debug)]
-pub(crate) struct RecipientMetadataBudget(usize);
-
-impl Default for RecipientMetadataBudget {
-    fn default() -> RecipientMetadataBudget {
-        RecipientMetadataBudget(METADATA_BYTES_MAX - METADATA_BYTES_FIXED)
-    }
+/// Bytes that a transaction's recipients and labels take in the queue log entry that will store the
+/// message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RecipientMetadataBudget {
+    recipient_bytes: usize,
+    label_bytes: usize,
 }
 
 impl RecipientMetadataBudget {
@@ -56,19 +62,99 @@ impl RecipientMetadataBudget {
         let hold = admission.hold.as_ref().map_or(0, |reason| reason.len());
         let size =
             2 * address + owner + hold + dsn.original.len() + 8 * PROTOBUF_FIELD_OVERHEAD_BYTES;
-        match self.0.checked_sub(size) {
-            Some(left) => self.0 = left,
-            None => return false,
+        let fits = size <= self.free_bytes();
+        if fits {
+            self.recipient_bytes += size;
         }
-        true
+        fits
+    }
+
+    /// Reserves space for tags and metadata, or returns false if they do not fit.
+    pub fn try_reserve_labels(&mut self, labels: &Labels) -> bool {
+        let texts = labels.tags().len() + 2 * labels.metadata().len();
+        let size = labels.bytes() + texts * PROTOBUF_FIELD_OVERHEAD_BYTES;
+        let size = size.saturating_sub(LABEL_BYTES_FIXED);
+        let fits = size <= self.free_bytes();
+        if fits {
+            self.label_bytes += size;
+        }
+        fits
+    }
+
+    /// Frees the space of all recipients, so that they can be reserved again.
+    pub fn release_recipients(&mut self) {
+        self.recipient_bytes = 0;
+    }
+
+    fn free_bytes(&self) -> usize {
+        METADATA_BYTES_MAX - METADATA_BYTES_FIXED - self.recipient_bytes - self.label_bytes
     }
 
     /// Truncates a hold reason so that one copy per recipient fits in the remaining space.
     pub fn truncate_hold_reason<'a>(&self, reason: &'a str, recipients: usize) -> &'a str {
-        let max_len =
-            (self.0 / recipients.max(1)).clamp(HOLD_REASON_BYTES_MIN, HOLD_REASON_BYTES_MAX);
+        let max_len = (self.free_bytes() / recipients.max(1))
+            .clamp(HOLD_REASON_BYTES_MIN, HOLD_REASON_BYTES_MAX);
         &reason[..reason.floor_char_boundary(max_len)]
     }
+}
+
+/// The checked send options of a message.
+#[derive(Debug)]
+pub(crate) struct StoredOptions {
+    /// The submitter's tenant, which alone may see the labels and the subject.
+    pub tenant: Arc<str>,
+    pub labels: Labels,
+    pub records_subject: bool,
+    pub key: Option<StoredKey>,
+    pub send_at_ms: Option<u64>,
+}
+
+/// An idempotency key, as the queue stores it.
+#[derive(Debug)]
+pub(crate) struct StoredKey {
+    /// The hash of the key and its owner.
+    pub hash: [u8; 32],
+    /// `None` if the digest is that of the HTTP request, which is known only at its end.
+    pub request_digest: Option<[u8; 32]>,
+    /// The application did not ask for the key.
+    pub is_implicit: bool,
+}
+
+impl StoredOptions {
+    /// Adds the options to the metadata of a message with this header.
+    pub fn add_to(&self, facts: &mut MessageFacts, header: &HeaderSummary, digest: [u8; 32]) {
+        facts.not_before_ms = self.send_at_ms.unwrap_or_default();
+        facts.idempotency = self.key.as_ref().map(|key| Idempotency {
+            key: Bytes::copy_from_slice(&key.hash),
+            request_digest: Bytes::copy_from_slice(&key.request_digest.unwrap_or(digest)),
+        });
+        let subject = header.subject.as_deref().filter(|_| self.records_subject);
+        let subject = subject.map(recorded_subject).unwrap_or_default();
+        if self.labels.is_empty() && subject.is_empty() {
+            return;
+        }
+        let entry = |(key, value): (&String, &String)| MetadataEntry {
+            key: key.clone(),
+            value: value.clone(),
+        };
+        facts.labels = Some(proto::v1::Labels {
+            tags: self.labels.tags().to_vec(),
+            metadata: self.labels.metadata().iter().map(entry).collect(),
+            subject,
+        });
+        if *self.tenant != *facts.tenant {
+            facts.submitter_tenant = self.tenant.as_ref().into();
+        }
+    }
+}
+
+/// Returns the text of a Subject field as events show it: decoded, on one line, and cut to
+/// [`SUBJECT_BYTES_MAX`].
+fn recorded_subject(value: &str) -> String {
+    let text = message::mime::decode_header_text(value.as_bytes());
+    let mut text = text.replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(SUBJECT_BYTES_MAX));
+    text
 }
 
 /// The SMTP extensions that a message requires of the next hop. The client's declaration is not
@@ -130,7 +216,7 @@ pub fn build_message_metadata(
 /// Adds the client's details to the partly filled origin `base`.
 pub(crate) fn origin_with_client_details(
     base: Origin,
-    client: &SmtpClientInfo,
+    client: &ClientInfo,
     header: &HeaderSummary,
     node: &str,
 ) -> Origin {
@@ -163,6 +249,7 @@ fn group_recipients_into_items(
         let fact = RecipientFacts {
             address: String::from(recipient),
             dsn: envelope.recipient_dsn.get(&number).map(Into::into),
+            original_address: String::new(),
         };
         let place = (destination, own);
         let hold = admissions.get(number).and_then(|own| own.hold.as_deref());
@@ -179,6 +266,7 @@ fn group_recipients_into_items(
                         .map(owner_from_admission)
                         .filter(|own| *own != owner_from_admission(&admissions[0])),
                     hold: hold.into(),
+                    return_path: None,
                 });
                 open.insert(place, items.len() - 1);
             }

@@ -2,6 +2,7 @@
 
 use message::author::{AuthorAddresses, AuthorError};
 use message::header::HeaderSummary;
+use message::send_options::{FieldOptions, InvalidOptionField};
 use message::submission::{DefaultHeaderFields, FixedSubmission, SubmissionHeaderFixer};
 use message::{Envelope, Reply, ReversePath, Ulid};
 
@@ -15,9 +16,15 @@ pub(crate) enum HeaderRepair {
     Passthrough,
     /// The header is being buffered. A long one counts against the node's memory budget.
     Collecting(Box<SubmissionHeaderFixer>, Option<Box<BufferedContent>>),
-    /// The repaired header has been forwarded for inspection and queueing. Holds the header's
-    /// summary and its author addresses.
+    /// The header is complete. Holds its summary and its author addresses.
     Repaired(HeaderSummary, Result<AuthorAddresses, AuthorError>),
+}
+
+/// The header of a submitted message, complete and repaired.
+pub(crate) struct RepairedHeader {
+    /// The header block and the body bytes that arrived with it, not yet forwarded.
+    pub content: Vec<u8>,
+    pub options: Result<FieldOptions, InvalidOptionField>,
 }
 
 impl HeaderRepair {
@@ -44,13 +51,15 @@ impl HeaderRepair {
 }
 
 impl IncomingMessage {
-    /// Processes the next piece of content.
-    pub async fn push(&mut self, content: &[u8]) {
+    /// Processes the next piece of content. Returns the header if this piece completes it. The
+    /// caller must then forward its content or fail the message.
+    pub async fn push(&mut self, content: &[u8]) -> Option<RepairedHeader> {
         let HeaderRepair::Collecting(header, held) = &mut self.header else {
-            return self.inspect_and_forward(content).await;
+            self.inspect_and_forward(content).await;
+            return None;
         };
         if let Some(submission) = header.push(content) {
-            return self.forward_repaired_header(submission).await;
+            return Some(self.complete_header(submission));
         }
         if header.buffered_bytes() > UNCOUNTED_HEADER_BYTES {
             let held =
@@ -59,20 +68,40 @@ impl IncomingMessage {
                 self.mark_failed(Reply::no_memory(), "memory");
             }
         }
+        None
     }
 
-    /// Finishes header repair after the last content, updates `summary` and returns the authors.
-    /// Authors are parsed only for submitted mail.
-    pub async fn finish_header_repair(
+    /// Returns true until the header of a submitted message is complete.
+    pub fn is_collecting_header(&self) -> bool {
+        matches!(self.header, HeaderRepair::Collecting(..))
+    }
+
+    /// Like [`IncomingMessage::push`], for content that has ended, possibly within its header.
+    pub fn end_header(&mut self) -> Option<RepairedHeader> {
+        match std::mem::replace(&mut self.header, HeaderRepair::Passthrough) {
+            HeaderRepair::Collecting(open, _) => Some(self.complete_header(open.finish())),
+            other => {
+                self.header = other;
+                None
+            }
+        }
+    }
+
+    /// Returns the authors of a submitted message whose header is complete and names valid ones.
+    pub fn authors(&self) -> Option<&AuthorAddresses> {
+        match &self.header {
+            HeaderRepair::Repaired(_, authors) => authors.as_ref().ok(),
+            _ => None,
+        }
+    }
+
+    /// Updates `summary` to describe the repaired header, and returns the authors. They are parsed
+    /// only for submitted mail.
+    pub fn take_authors(
         &mut self,
         summary: &mut HeaderSummary,
     ) -> Result<AuthorAddresses, AuthorError> {
-        let mut header = std::mem::replace(&mut self.header, HeaderRepair::Passthrough);
-        if let HeaderRepair::Collecting(open, held) = header {
-            drop(held);
-            self.forward_repaired_header(open.finish()).await;
-            header = std::mem::replace(&mut self.header, HeaderRepair::Passthrough);
-        }
+        let header = std::mem::replace(&mut self.header, HeaderRepair::Passthrough);
         let HeaderRepair::Repaired(read, authors) = header else {
             return Err(AuthorError::Missing);
         };
@@ -80,12 +109,15 @@ impl IncomingMessage {
         authors
     }
 
-    async fn forward_repaired_header(&mut self, submission: FixedSubmission) {
+    fn complete_header(&mut self, submission: FixedSubmission) -> RepairedHeader {
         let block = submission.content.get(..submission.header.size);
         let authors = AuthorAddresses::from_header(block.unwrap_or_default());
         // Replacing the state releases the buffered header's memory. Do that before forwarding,
         // which may wait for memory, to avoid a deadlock.
         self.header = HeaderRepair::Repaired(submission.header, authors);
-        self.inspect_and_forward(&submission.content).await;
+        RepairedHeader {
+            content: submission.content,
+            options: submission.options,
+        }
     }
 }

@@ -2,7 +2,6 @@
 
 use message::{AddressDetail, Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::Refusal;
-use sasl::Mechanism;
 use smtp::server::{CommitRequest, Rejection};
 
 use crate::client::PeerInfo;
@@ -24,14 +23,14 @@ pub(crate) struct MessageCheckResults {
     pub hold_reason: Option<String>,
 }
 
-/// Logger for the events of one SMTP session.
+/// Logger for the events of one client.
 pub(crate) struct SessionLogger<'a> {
     pub peer: &'a PeerInfo,
     pub detail: AddressDetail,
 }
 
 impl SessionLogger<'_> {
-    /// Logs a message that was queued and acknowledged with 250.
+    /// Logs a message that was queued.
     pub fn message_accepted(
         &self,
         id: Ulid,
@@ -110,7 +109,19 @@ impl SessionLogger<'_> {
         );
     }
 
-    /// Logs an append with an unknown outcome. The client got no reply.
+    /// Logs a message that repeats the idempotency key of the message `original`.
+    pub fn duplicate_ignored(&self, original: Ulid, commit: &CommitRequest) {
+        let envelope = &commit.envelope;
+        tracing::info!(
+            id = %original,
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&format_return_path(&envelope.return_path)),
+            to = %self.detail.redact(&format_recipients(envelope)),
+            "duplicate ignored"
+        );
+    }
+
+    /// Logs an append with an unknown outcome.
     pub fn append_outcome_unknown(&self, id: Ulid, commit: &CommitRequest) {
         let envelope = &commit.envelope;
         tracing::warn!(
@@ -118,16 +129,16 @@ impl SessionLogger<'_> {
             client = %self.peer.client.ip(),
             from = %self.detail.redact(&format_return_path(&envelope.return_path)),
             to = %self.detail.redact(&format_recipients(envelope)),
-            "the queue did not confirm that the message was stored; closing the connection without a reply so that the client retries"
+            "the queue did not confirm that the message was stored; the client must retry (SMTP gets no reply, HTTP gets 504)"
         );
     }
 
     /// Logs a failed login, in more detail than the client gets.
-    pub fn login_refused(&self, username: &str, mechanism: Option<Mechanism>, reason: &str) {
+    pub fn login_refused(&self, username: &str, mechanism: Option<&str>, reason: &str) {
         tracing::info!(
             client = %self.peer.client.ip(),
             username = %self.detail.redact(username),
-            mechanism = mechanism.map(Mechanism::name),
+            mechanism,
             reason,
             "login failed"
         );

@@ -15,6 +15,7 @@ use smtp::server::{AuthConfig, StartTls};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::acceptance::OptionSupport;
 use crate::append::QueueAppender;
 use crate::block_lists::BlockListChecker;
 use crate::call_forward::RecipientVerifier;
@@ -41,6 +42,7 @@ pub(crate) struct EdgeNodeState {
     pub logins: PasswordChecker,
     /// Usage counted against the hourly sending limits.
     pub hourly_limits: Mutex<HourlyQuotaTracker>,
+    pub option_support: OptionSupport,
     /// Cancelled when shutdown starts. No new sessions are accepted, and existing ones end at their
     /// next command.
     pub draining: CancellationToken,
@@ -57,19 +59,21 @@ impl EdgeNodeState {
 
     /// Returns the EdgePool's settings, or the node's own if no pool is declared.
     pub fn settings(&self) -> EdgeSettings {
-        let declared = self
-            .catalog
-            .borrow()
-            .as_ref()
-            .and_then(|catalog| catalog.edge_settings().cloned());
-        declared.unwrap_or_else(|| self.config.settings.clone())
+        self.read_settings(EdgeSettings::clone)
+    }
+
+    /// Reads from the settings without copying all of them.
+    fn read_settings<T>(&self, read: impl FnOnce(&EdgeSettings) -> T) -> T {
+        let catalog = self.catalog.borrow();
+        let declared = catalog.as_ref().and_then(|catalog| catalog.edge_settings());
+        read(declared.unwrap_or(&self.config.settings))
     }
 
     /// Returns where client addresses come from: the node's own setting, else the EdgePool's, else
     /// the TCP connection.
     pub fn address_source(&self) -> ClientAddressSource {
         self.config.client_address.unwrap_or_else(|| {
-            let stated = self.settings().client_address;
+            let stated = self.read_settings(|settings| settings.client_address);
             ClientAddressSource::Configured(stated.unwrap_or(ClientAddress::Connection))
         })
     }
@@ -77,7 +81,7 @@ impl EdgeNodeState {
     /// Returns the networks of trusted proxies that send PROXY protocol headers.
     pub fn trusted_proxy_networks(&self) -> TrustedProxyNetworks {
         let own = self.config.proxies.clone();
-        own.unwrap_or_else(|| self.settings().proxies)
+        own.unwrap_or_else(|| self.read_settings(|settings| settings.proxies.clone()))
     }
 
     /// Returns the client address to match against network rules, or `None` if it is unknown.
@@ -151,6 +155,7 @@ impl EdgeNodeState {
             name: peer.listener.clone(),
             port: peer.port,
             declared_port: peer.port,
+            protocol: resource::ListenerProtocol::SMTP,
             submission: false,
             tls: TlsMode::Optional,
             auth: self.config.auth,

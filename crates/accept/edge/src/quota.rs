@@ -7,12 +7,13 @@ use policy::{HourlyQuota, PolicyResult};
 
 use crate::node::EdgeNodeState;
 
-/// A message's hourly quota reservation. Refunded on drop, when the client left or the queue
-/// rejected the message.
+/// A message's hourly quota reservation. Refunded on drop, unless it is spent.
 pub(crate) struct QuotaReservation {
     node: Arc<EdgeNodeState>,
     quota: HourlyQuota,
     recipients: usize,
+    /// The message was or may have been queued.
+    pub is_spent: bool,
 }
 
 impl QuotaReservation {
@@ -32,20 +33,14 @@ impl QuotaReservation {
             node,
             quota,
             recipients,
+            is_spent: false,
         })
-    }
-
-    /// Keeps the quota charged, because the message was or may have been queued.
-    pub fn commit(mut self) {
-        self.recipients = 0;
     }
 }
 
 impl Drop for QuotaReservation {
     fn drop(&mut self) {
-        // A count of zero means that `commit` was called and there is nothing to refund: a message
-        // always has a recipient.
-        if self.recipients > 0 {
+        if !self.is_spent {
             self.node
                 .hourly_limits
                 .lock()

@@ -1,16 +1,13 @@
-//! Drives one `smtp::server::Session` over a socket. Policy decisions are in `decide.rs`, logins in
-//! `login.rs` and mail checks in `checks.rs`.
+//! Drives one `smtp::server::Session` over a socket. Its questions about mail are answered in
+//! `decide.rs`, and logins in `login.rs`.
 
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use auth::Verification;
 use bytes::BytesMut;
-use message::ReversePath;
-use policy::{HourlyQuota, RecipientAdmission, RecipientDmarcModes};
-use resource::{Account, ListenerSettings};
+use resource::Account;
 use smtp::server::{Answer, Output, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -18,21 +15,15 @@ use tokio::time::{Sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
+use crate::acceptance::{MailClient, MailTransaction};
 use crate::append::IncomingMessage;
-use crate::append_request::RecipientMetadataBudget;
-use crate::block_lists::BlockListHit;
 use crate::client::{PeerAddressOrigin, PeerInfo};
-use crate::log::SessionLogger;
 use crate::node::EdgeNodeState;
 use crate::proxy;
-use crate::quota::QuotaReservation;
 use crate::tls::{self, NegotiatedTls};
 
-mod checks;
 mod decide;
-mod feedback;
 mod login;
-mod null_sender;
 
 /// Read buffer size, enough for a typical message in one system call.
 const READ_BUFFER_BYTES: usize = 32 << 10;
@@ -45,23 +36,13 @@ type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// One SMTP session.
 pub(crate) struct SmtpSessionHandler {
-    node: Arc<EdgeNodeState>,
+    client: MailClient,
     socket: Transport,
-    tls: Option<NegotiatedTls>,
-    peer: PeerInfo,
-    /// Settings of the listener that the client connected to.
-    listener: Arc<ListenerSettings>,
-    /// The authenticated account.
-    account: Option<Arc<Account>>,
     /// The account being authenticated during a SCRAM exchange.
     pending_account: Option<Arc<Account>>,
     smtp: Session,
-    /// The hostname used in our greeting.
-    hostname: Arc<str>,
     /// Maximum message size in bytes.
     message_bytes_max: u64,
-    /// The block lists that list the client. `None` until they are queried.
-    block_list_hits: Option<Vec<BlockListHit>>,
     transaction: MailTransaction,
     input: BytesMut,
     /// Pending replies. Replies to pipelined commands are sent in one write (RFC 2920 section 3.2).
@@ -70,33 +51,6 @@ pub(crate) struct SmtpSessionHandler {
     received_input: bool,
     /// The SMTP state machine has been notified that the node is shutting down.
     shutdown_notified: bool,
-}
-
-/// State and policy decisions of the current mail transaction.
-#[derive(Default)]
-struct MailTransaction {
-    return_path: Option<ReversePath>,
-    /// The MT-PRIORITY value from MAIL, or 0 if absent.
-    priority: i8,
-    /// The client may relay.
-    is_submission: bool,
-    /// The client may relay with this return path, so it is not forged.
-    owns_return_path: bool,
-    /// The combined DMARC verification modes (off, report or enforce) of the recipients' domains.
-    verification_modes: RecipientDmarcModes,
-    /// SPF, DKIM and DMARC verification in progress. Moved to the inspection plan when the content
-    /// starts.
-    verification: Option<Box<Verification>>,
-    /// The hourly sending limits that apply to the sender, if any.
-    quota: Option<HourlyQuota>,
-    quota_reservation: Option<QuotaReservation>,
-    /// The tenant, class and principal under which each accepted recipient is queued, in RCPT
-    /// order.
-    admissions: Vec<RecipientAdmission>,
-    /// The only recipient is a feedback (bounce or complaint) address.
-    is_feedback: bool,
-    recipient_budget: RecipientMetadataBudget,
-    incoming: Option<IncomingMessage>,
 }
 
 /// Why the command loop returned.
@@ -128,31 +82,19 @@ impl SmtpSessionHandler {
         tls: Option<NegotiatedTls>,
         peer: PeerInfo,
     ) -> SmtpSessionHandler {
-        let client = policy::ClientContext {
-            listener: node.listener_settings(&peer),
-            address: node.client_address(&peer),
-            tls: tls.is_some(),
-            account: None,
-        };
-        let config = node.smtp_config(&client);
+        let client = MailClient::new(node, peer, tls);
+        let config = client.node.smtp_config(&client.policy_context());
         let message_bytes_max = config.message_bytes_max;
-        let hostname = config.host.to_string().into();
-        let smtp = match tls {
+        let smtp = match client.tls {
             None => Session::new(config, Instant::now()),
             Some(_) => Session::over_tls(config, Instant::now()),
         };
         SmtpSessionHandler {
-            node,
+            client,
             socket,
-            tls,
-            peer,
-            listener: client.listener,
-            account: None,
             pending_account: None,
             smtp,
-            hostname,
             message_bytes_max,
-            block_list_hits: None,
             transaction: MailTransaction::default(),
             input: BytesMut::new(),
             output: Vec::new(),
@@ -163,7 +105,7 @@ impl SmtpSessionHandler {
 
     /// Runs the session until either side ends it.
     pub async fn run(mut self) {
-        let client = self.peer.client.ip();
+        let client = self.client.peer.client.ip();
         let ended = loop {
             match self.command_loop().await {
                 // Box the handshake future to keep each session's own future small.
@@ -178,7 +120,7 @@ impl SmtpSessionHandler {
             }
         };
         // Health checks from load balancers and Kubernetes may disconnect abruptly.
-        let probe = !self.received_input || self.peer.origin == PeerAddressOrigin::Probe;
+        let probe = !self.received_input || self.client.peer.origin == PeerAddressOrigin::Probe;
         if let Err(error) = &ended
             && probe
         {
@@ -200,40 +142,19 @@ impl SmtpSessionHandler {
     async fn upgrade_to_tls(mut self) -> io::Result<SmtpSessionHandler> {
         self.flush().await?;
         self.input.clear();
-        let (Some(config), Either::Left(socket)) = (self.node.tls.clone(), self.socket) else {
+        let (Some(config), Either::Left(socket)) = (self.client.node.tls.clone(), self.socket)
+        else {
             return Err(io::Error::other(
                 "internal error: STARTTLS was accepted although TLS is already active or no \
                  certificate is configured",
             ));
         };
         let (stream, facts) =
-            tls::accept_tls(config, socket, self.node.config.handshake_timeout).await?;
+            tls::accept_tls(config, socket, self.client.node.config.handshake_timeout).await?;
         self.socket = Either::Right(stream);
-        self.tls = Some(facts);
+        self.client.tls = Some(facts);
         self.smtp.answer(Answer::Secured, Instant::now());
         Ok(self)
-    }
-
-    /// Returns the client's current state for policy checks.
-    fn policy_client(&self) -> policy::ClientContext {
-        policy::ClientContext {
-            listener: self.listener.clone(),
-            address: self.node.client_address(&self.peer),
-            tls: self.tls.is_some(),
-            // Use the account only if the SMTP state machine reports a completed login: a login can
-            // still be aborted after the password check, and STARTTLS resets it.
-            account: self
-                .account
-                .clone()
-                .filter(|_| self.smtp.is_authenticated()),
-        }
-    }
-
-    fn logger(&self) -> SessionLogger<'_> {
-        SessionLogger {
-            peer: &self.peer,
-            detail: self.node.address_log_detail(),
-        }
     }
 
     async fn command_loop(&mut self) -> io::Result<CommandLoopExit> {
@@ -244,7 +165,7 @@ impl SmtpSessionHandler {
             let output = self.smtp.drain();
             for refused in self.smtp.take_rejections() {
                 let from = self.transaction.return_path.as_ref();
-                self.logger().command_refused(from, &refused);
+                self.client.logger().command_refused(from, &refused);
             }
             match output {
                 Output::Write(bytes) => self.output.extend_from_slice(&bytes),
@@ -254,9 +175,9 @@ impl SmtpSessionHandler {
                 }
                 Output::Body(content) => {
                     self.flush().await?;
-                    if let Some(incoming) = &mut self.transaction.incoming {
-                        incoming.push(&content).await;
-                    }
+                    self.client
+                        .push_content(&mut self.transaction, &content)
+                        .await;
                 }
                 Output::Forget => self.transaction = MailTransaction::default(),
                 Output::StartTls => return Ok(CommandLoopExit::StartTls),
@@ -308,7 +229,7 @@ impl SmtpSessionHandler {
                 }
                 self.smtp.tick(Instant::now());
             }
-            () = self.node.draining.cancelled(), if !self.shutdown_notified => {
+            () = self.client.node.draining.cancelled(), if !self.shutdown_notified => {
                 self.shutdown_notified = true;
                 self.smtp.answer(Answer::ShuttingDown, Instant::now());
             }
@@ -329,7 +250,7 @@ impl SmtpSessionHandler {
     /// Applies the configured greeting delay. Clients must wait for the greeting (RFC 5321 section
     /// 3.1). Early input is passed to the SMTP session, which rejects the client.
     async fn delay_greeting(&mut self) -> io::Result<()> {
-        let pause = self.node.settings().greeting_pause;
+        let pause = self.client.node.settings().greeting_pause;
         if pause.is_zero() {
             return Ok(());
         }
@@ -342,30 +263,13 @@ impl SmtpSessionHandler {
                 self.feed_input()?;
             }
             () = tokio::time::sleep(pause) => {}
-            () = self.node.draining.cancelled() => {}
+            () = self.client.node.draining.cancelled() => {}
         }
         Ok(())
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        if self.output.is_empty() {
-            return Ok(());
-        }
-        // Time out the write, so that a client that never reads cannot keep the session open longer
-        // than an idle client.
-        let written = timeout(smtp::limits::SERVER_INPUT_TIMEOUT, async {
-            self.socket.write_all(&self.output).await?;
-            // TLS may still have buffered data.
-            self.socket.flush().await
-        })
-        .await;
-        self.output.clear();
-        written.map_err(|_| {
-            io::Error::new(
-                io::ErrorKind::TimedOut,
-                "timed out sending a reply to the client",
-            )
-        })?
+        write_replies(&mut self.socket, &mut self.output).await
     }
 
     /// Shuts down the write side and waits briefly for the client to close, since a TCP reset could
@@ -381,4 +285,26 @@ impl SmtpSessionHandler {
         };
         timeout(CLIENT_CLOSE_TIMEOUT, rest).await.unwrap_or(Ok(()))
     }
+}
+
+/// Sends the pending replies in `output`.
+async fn write_replies(socket: &mut Transport, output: &mut Vec<u8>) -> io::Result<()> {
+    if output.is_empty() {
+        return Ok(());
+    }
+    // Time out the write, so that a client that never reads cannot keep the session open longer
+    // than an idle client.
+    let written = timeout(smtp::limits::SERVER_INPUT_TIMEOUT, async {
+        socket.write_all(output).await?;
+        // TLS may still have buffered data.
+        socket.flush().await
+    })
+    .await;
+    output.clear();
+    written.map_err(|_| {
+        io::Error::new(
+            io::ErrorKind::TimedOut,
+            "timed out sending a reply to the client",
+        )
+    })?
 }

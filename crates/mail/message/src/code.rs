@@ -52,7 +52,8 @@ table! {
     committed = 250 (2, 0, 0) "queued",
         "Reply to the end of the message data, with the text `queued as ID`: the message is \
          accepted and is on disk on a majority of \
-         queue replicas",
+         queue replicas. A message that repeats an \
+         [idempotency key](../design/submission.md#idempotency-keys) gets the ID of the first",
         "";
     /// The message is queued, but with a lower priority than MT-PRIORITY requested (RFC 6710 4.1).
     /// The text of an X.3.6 reply must begin with the new priority.
@@ -303,6 +304,18 @@ table! {
          format, which is not active yet.",
         "Finish the [upgrade](../operations/upgrade.md); `postroad upgrade` shows what the upgrade is \
          waiting for.";
+    /// An `X-Postroad-*` header field, or the same option of an HTTP request, is invalid.
+    bad_send_option = 554 (5, 6, 0) "invalid send option",
+        "An `X-Postroad-Tag`, `-Metadata`, `-Idempotency-Key` or `-Send-At` header has an invalid value or exceeds a limit. The reply text gives the header and the reason.",
+        "Correct the header in the sending application: see [send options](../design/submission.md#send-options).";
+    /// The client may not use a send option for this sender or recipient.
+    send_option_denied = 550 (5, 7, 1) "send option not allowed",
+        "The message has `X-Postroad-*` headers, but the client may not send from the sender's domain. Or the message has a send time and a recipient that belongs to another tenant.",
+        "Remove the headers, or send to that recipient separately and without a send time: see [send options](../design/submission.md#send-options).";
+    /// The queue's storage format cannot keep an idempotency key or a send time.
+    cannot_store_option = 451 (4, 3, 0) "idempotency keys and send times are not available yet, try again later",
+        "The message has an idempotency key or a send time. Both require a newer queue storage format, which is not active yet.",
+        "Finish the [upgrade](../operations/upgrade.md); `postroad upgrade` shows what the upgrade is waiting for.";
     /// A milter rejects the message without a reply of its own (RFC 3463 3.8).
     filter_rejected = 550 (5, 7, 1) "rejected by a mail filter",
         "One of the EdgePool's milters rejected the message, the client, the sender or a recipient.",

@@ -29,6 +29,7 @@ mod reason;
 mod redact;
 mod relay_mark;
 mod reply;
+pub mod send_options;
 pub mod submission;
 pub mod time;
 pub mod trace;

@@ -9,6 +9,7 @@ use memchr::memchr;
 use crate::header::{HeaderScanner, HeaderSummary, field_name};
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX};
 use crate::mbox::{is_mbox_line, starts_like_mbox_line};
+use crate::send_options::{FieldOptions, InvalidOptionField, OptionField};
 
 /// Fields that are removed. Blind copies must stay hidden (RFC 5322 section 3.6.3), and only the
 /// final server writes Return-Path (RFC 5321 section 4.4).
@@ -67,6 +68,8 @@ pub struct FixedSubmission {
     pub content: Vec<u8>,
     /// Summary of the fixed header.
     pub header: HeaderSummary,
+    /// The options that `X-Postroad-*` fields set. These fields are removed unless they are signed.
+    pub options: Result<FieldOptions, InvalidOptionField>,
 }
 
 impl SubmissionHeaderFixer {
@@ -156,6 +159,7 @@ impl SubmissionHeaderFixer {
         let mut fields: Vec<(&str, &[u8])> = fields
             .map(|((name, from), to)| (&**name, &self.buffer[*from..to]))
             .collect();
+        let options = take_option_fields(&mut fields);
         let mut signed = [&REMOVED_FIELDS[..], &REQUIRED_FIELDS[..]].concat();
         signed.retain(|name| fields.iter().any(|field| signature_covers(*field, name)));
         fields.retain(|(name, field)| {
@@ -188,8 +192,30 @@ impl SubmissionHeaderFixer {
         FixedSubmission {
             content,
             header: scanner.finish(),
+            options,
         }
     }
+}
+
+/// Parses the fields that set options, and removes those that no signature covers.
+fn take_option_fields(fields: &mut Vec<(&str, &[u8])>) -> Result<FieldOptions, InvalidOptionField> {
+    let (mut options, mut present) = (FieldOptions::default(), Vec::new());
+    for (name, text) in fields.iter() {
+        let Some(field) = OptionField::from_name(name) else {
+            continue;
+        };
+        let applied = options.apply(field, field_value(text));
+        applied.map_err(|error| InvalidOptionField { field, error })?;
+        if !present.contains(name) {
+            present.push(*name);
+        }
+    }
+    for name in present {
+        if !fields.iter().any(|field| signature_covers(*field, name)) {
+            fields.retain(|(other, _)| *other != name);
+        }
+    }
+    Ok(options)
 }
 
 /// Returns whether the field is a signature that covers `name`, including its absence.
@@ -199,10 +225,14 @@ fn signature_covers((field, text): (&str, &[u8]), name: &str) -> bool {
         && words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
+/// Returns the text after the colon.
+fn field_value(field: &[u8]) -> &[u8] {
+    &field[memchr(b':', field).map_or(field.len(), |colon| colon + 1)..]
+}
+
 /// Returns whether the field has an empty value.
 fn is_empty(field: &[u8]) -> bool {
-    let colon = memchr(b':', field).map_or(field.len(), |colon| colon + 1);
-    field[colon..].trim_ascii().is_empty()
+    field_value(field).trim_ascii().is_empty()
 }
 
 /// Returns whether `name` is a common mail header field.
@@ -394,6 +424,20 @@ mod tests {
         assert_eq!(header.message_id.as_deref(), Some("<1@x>"));
         assert_eq!(header.from.as_deref(), Some("<a@b.example>"));
         assert!(header.has_date && header.eight_bit);
+    }
+
+    #[test]
+    fn option_fields_are_removed_unless_signed() {
+        let rest = "From: x|Date: d|Message-ID: <1>|X-Postroad-Inbox: a||X-Postroad-Tag: text|";
+        let signed = "DKIM-Signature: h=from:X-Postroad-Tag; b=x|X-Postroad-Tag: a|";
+        for (given, kept) in [
+            ("X-Postroad-Tag: a,| b|x-postroad-metadata : k=v|", ""),
+            ("X-POSTROAD-SEND-AT: 2030-01-31T09:00:00Z|", ""),
+            (&format!("{signed}X-Postroad-Idempotency-Key: 1|"), signed),
+        ] {
+            let taken = fix_submitted_message(&format!("{given}{rest}").replace('|', "\r\n"));
+            assert_eq!(taken, format!("{kept}{rest}"));
+        }
     }
 
     #[test]

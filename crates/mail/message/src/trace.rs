@@ -18,11 +18,17 @@ pub struct ReceivedProtocol {
     pub authenticated: bool,
     /// SMTPUTF8 was declared for this message.
     pub utf8: bool,
+    /// The message was submitted over HTTP instead of SMTP.
+    pub http: bool,
 }
 
 impl ReceivedProtocol {
-    /// Returns the registered protocol keyword, such as `ESMTPSA`.
+    /// Returns the protocol keyword, such as `ESMTPSA`. Those for HTTP are customary but not
+    /// registered.
     pub fn as_str(self) -> &'static str {
+        if self.http {
+            return if self.tls { "HTTPS" } else { "HTTP" };
+        }
         match (self.extended, self.utf8, self.tls, self.authenticated) {
             (false, ..) => "SMTP",
             (true, false, false, false) => "ESMTP",

@@ -12,7 +12,7 @@ mod parameters;
 pub use parameters::MailParameters;
 
 /// The name of a client that gave none in HELO or EHLO.
-pub(crate) const UNKNOWN_HELO_NAME: &str = "unknown";
+pub const UNKNOWN_HELO_NAME: &str = "unknown";
 
 /// An SMTP command.
 #[derive(Clone, PartialEq, Eq, Debug)]

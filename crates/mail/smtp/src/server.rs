@@ -42,6 +42,7 @@ use crate::line_ends::LineEndingNormalizer;
 mod auth;
 mod chunks;
 mod content;
+mod content_checks;
 mod rejection;
 mod types;
 mod verbs;
@@ -49,6 +50,7 @@ mod verbs;
 use auth::LoginState;
 use chunks::BdatArguments;
 use content::IncomingContent;
+pub use content_checks::SubmittedContent;
 pub use rejection::Rejection;
 pub use types::{
     Answer, AuthConfig, CommitRequest, Config, MailCommand, Output, Question, StartTls,
@@ -331,6 +333,7 @@ impl Session {
                 .envelope
                 .as_ref()
                 .is_some_and(|envelope| envelope.smtputf8),
+            http: false,
         }
     }
 

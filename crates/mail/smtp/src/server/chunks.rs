@@ -178,7 +178,7 @@ impl Session {
         if chunks.dropped.is_some() {
             content.record_discarded_bytes(sent.len());
         } else {
-            content.chunk_bytes += count;
+            content.meter.chunk_bytes += count;
             self.decode_chunk_content(sent);
             if complete && last {
                 self.end_last_line();

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use message::Reply;
-use message::header::HeaderScanner;
 
 use crate::dot::DotUnstuffer;
 use crate::limits;
 use crate::server::chunks::BdatState;
-use crate::server::{Answer, CommitRequest, Config, Output, Question, ServerSessionState, Session};
+use crate::server::content_checks::{ContentLimits, ContentMeter};
+use crate::server::{Answer, Config, Output, Question, ServerSessionState, Session};
 
 /// State of the message content being received.
 #[derive(Debug)]
@@ -19,16 +19,7 @@ pub(super) struct IncomingContent {
     pub(super) decoder: DotUnstuffer,
     /// Set if the content arrives with BDAT.
     pub(super) chunks: Option<BdatState>,
-    scanner: HeaderScanner,
-    /// The header block is above its limit.
-    header_too_large: bool,
-    /// Whether any byte above 127 was received.
-    eight_bit: bool,
-    /// Size in bytes without dot-stuffing, including discarded bytes.
-    size: u64,
-    /// Total bytes of BDAT chunks before line endings are normalized. Counted separately because
-    /// `size` does not grow during a run of carriage returns.
-    pub(super) chunk_bytes: u64,
+    pub(super) meter: ContentMeter,
     /// The rejection to send at the end of the message. Further content is discarded but still
     /// measured, so that the reason depends on the whole message and not on packet boundaries.
     pub(super) refused: Option<Reply>,
@@ -42,11 +33,11 @@ impl IncomingContent {
         IncomingContent {
             decoder: DotUnstuffer::default(),
             chunks: None,
-            scanner: HeaderScanner::new(config.header_bytes_max),
-            header_too_large: false,
-            eight_bit: false,
-            size: 0,
-            chunk_bytes: 0,
+            meter: ContentMeter::new(ContentLimits {
+                message_bytes_max: config.message_bytes_max,
+                header_bytes_max: config.header_bytes_max,
+                received_max: config.received_max,
+            }),
             refused: None,
             discarded: 0,
             begun: now,
@@ -61,14 +52,17 @@ impl IncomingContent {
 
     /// Records bytes that were discarded unparsed.
     pub(super) fn record_discarded_bytes(&mut self, count: usize) {
-        self.size += count as u64;
+        self.meter.size += count as u64;
         self.discarded += count as u64;
     }
 
     /// Returns the reply that closes the session if too much of a rejected message has been
     /// discarded.
     pub(super) fn discard_limit_reply(&self, config: &Config) -> Option<Reply> {
-        let excess = self.chunk_bytes.saturating_sub(config.message_bytes_max);
+        let excess = self
+            .meter
+            .chunk_bytes
+            .saturating_sub(config.message_bytes_max);
         let refused = self.refused.as_ref();
         refused
             .filter(|_| self.discarded.max(excess) > limits::DISCARDED_BYTES_MAX)
@@ -92,25 +86,17 @@ impl IncomingContent {
 
     /// Returns the time at which the content so far falls below the minimum rate.
     pub(super) fn min_rate_deadline(&self, config: &Config) -> Instant {
-        let earned = self.size / config.content_rate_min.max(1);
+        let earned = self.meter.size / config.content_rate_min.max(1);
         self.begun + limits::CONTENT_RATE_GRACE_PERIOD + Duration::from_secs(earned)
     }
 
-    /// Returns a rejection if the content so far exceeds a limit. All measures only grow, so a
-    /// rejected message stays rejected.
+    /// Returns a rejection if the content so far exceeds a limit. A submitter's long lines are
+    /// accepted, and encoded at delivery.
     fn limit_rejection(&self, config: &Config, submitted: bool) -> Option<Reply> {
-        if self.header_too_large {
-            Some(Reply::header_too_large())
-        } else if self.size.max(self.chunk_bytes) > config.message_bytes_max {
-            // RFC 1870 6.3: enforce the limit while reading, regardless of the declared size.
-            Some(Reply::too_large())
-        } else if self.scanner.received_field_count() > config.received_max {
-            Some(Reply::too_many_hops())
-        } else if !submitted && self.decoder.longest_line_bytes() > config.text_line_bytes_max {
-            Some(Reply::text_line_too_long())
-        } else {
-            None
-        }
+        let has_long_line =
+            !submitted && self.decoder.longest_line_bytes() > config.text_line_bytes_max;
+        let rejection = self.meter.limit_rejection();
+        rejection.or_else(|| has_long_line.then(Reply::text_line_too_long))
     }
 }
 
@@ -145,10 +131,7 @@ impl Session {
         };
         let IncomingContent {
             decoder,
-            scanner,
-            header_too_large,
-            eight_bit,
-            size,
+            meter,
             refused,
             discarded,
             ..
@@ -156,13 +139,11 @@ impl Session {
         let pending = &mut self.pending;
         let before = pending.len();
         let ended = decoder.decode_chunk(input, |piece| {
-            *size += piece.len() as u64;
-            *header_too_large = *header_too_large || scanner.push(&piece).is_err();
+            meter.measure(&piece);
             if refused.is_some() {
                 *discarded += piece.len() as u64;
                 return;
             }
-            *eight_bit |= !piece.is_ascii();
             pending.push_back(Output::Body(piece));
         });
         let Ok(ended) = ended else {
@@ -211,13 +192,9 @@ impl Session {
             return;
         };
         self.flush();
+        let commit = content.meter.into_commit_request(Arc::new(envelope));
         self.pending
-            .push_back(Output::Ask(Question::CommitRequest(CommitRequest {
-                envelope: Arc::new(envelope),
-                size: content.size,
-                eight_bit: content.eight_bit,
-                header: content.scanner.finish(),
-            })));
+            .push_back(Output::Ask(Question::CommitRequest(commit)));
     }
 
     /// Handles the caller's answer to a commit, which always ends the transaction. The state has

@@ -136,6 +136,8 @@ pub struct EdgeFixture {
     pub address: SocketAddr,
     pub stop: CancellationToken,
     pub catalog: watch::Sender<Option<Arc<Catalog>>>,
+    /// What the fake queue reports about itself.
+    pub topology: watch::Sender<Topology>,
     _pki: tempfile::TempDir,
 }
 
@@ -183,8 +185,9 @@ impl EdgeFixture {
             Arc::new(NodeTls::load(&out).unwrap())
         };
         let store = FakeQueueStore::default();
+        let queue = start_fake_queue(store.clone(), node(Role::Queue, "1"), version).await;
         let client = ClientConfig {
-            endpoints: vec![start_fake_queue(store.clone(), node(Role::Queue, "1"), version).await],
+            endpoints: vec![queue.address],
             tls: node(Role::Edge, "edge"),
             name: "e1".into(),
         };
@@ -212,6 +215,7 @@ impl EdgeFixture {
             edge: Some(edge),
             stop,
             catalog: catalog_tx,
+            topology: queue.topology,
             _pki: dir,
         }
     }
@@ -298,12 +302,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpTestClient<S> {
     }
 }
 
-async fn start_fake_queue(store: FakeQueueStore, tls: Arc<NodeTls>, state_machine: u32) -> String {
+async fn start_fake_queue(
+    store: FakeQueueStore,
+    tls: Arc<NodeTls>,
+    state_machine: u32,
+) -> FakeQueue {
     let alone = |address: &str| Topology {
         state_machine,
         ..fake_queue::single_node_topology(address, 4)
     };
-    FakeQueue::start(tls, alone, Arc::new(store)).await.address
+    FakeQueue::start(tls, alone, Arc::new(store)).await
 }
 
 impl fake_queue::FakeQueueBehaviour for FakeQueueStore {

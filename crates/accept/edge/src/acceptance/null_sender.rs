@@ -6,12 +6,11 @@ use message::author::AuthorAddresses;
 use policy::{PolicyResult, RecipientAdmission, Refusal};
 use resource::Catalog;
 
-use super::{MailTransaction, SmtpSessionHandler};
+use super::{MailClient, MailTransaction};
 use crate::append::IncomingMessage;
-use crate::append_request::RecipientMetadataBudget;
 use crate::quota::QuotaReservation;
 
-impl SmtpSessionHandler {
+impl MailClient {
     /// Assigns a null-sender message to its tenant and counts it against that tenant's limits. Does
     /// nothing for other mail.
     pub(super) fn assign_null_sender(
@@ -21,7 +20,7 @@ impl SmtpSessionHandler {
         transaction: &mut MailTransaction,
         incoming: &mut IncomingMessage,
     ) -> PolicyResult {
-        let client = self.policy_client();
+        let client = self.policy_context();
         let envelope = incoming.envelope();
         let has_sender = envelope.return_path.mailbox().is_some();
         if has_sender || client.account.is_some() || transaction.is_feedback {
@@ -30,10 +29,8 @@ impl SmtpSessionHandler {
         let Some(sender) = policy::null_sender_principal(catalog, &client, authors) else {
             return Ok(());
         };
-        let (mut budget, no_dsn) = (
-            RecipientMetadataBudget::default(),
-            RecipientDsnParams::default(),
-        );
+        let (mut budget, no_dsn) = (transaction.recipient_budget, RecipientDsnParams::default());
+        budget.release_recipients();
         let mut admissions: Vec<RecipientAdmission> = Vec::new();
         let first = envelope.recipients.iter().zip(&transaction.admissions);
         for (number, (recipient, first)) in first.enumerate() {

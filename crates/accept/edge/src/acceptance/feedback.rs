@@ -1,25 +1,26 @@
-//! Handles RCPT for feedback addresses, which receive asynchronous bounces and spam complaints.
+//! Decides on feedback addresses, which receive asynchronous bounces and spam complaints.
 
 use message::{Mailbox, Reply};
 use policy::{PolicyResult, RecipientAdmission, Refusal};
 
-use super::SmtpSessionHandler;
+use super::{MailClient, MailTransaction};
 
-impl SmtpSessionHandler {
+impl MailClient {
     /// Decides on a recipient if it, or an earlier recipient of the message, is a feedback address
     /// (one that receives bounces and complaints). Returns `None` otherwise. Such a message may
     /// have only one recipient, because it is queued with the null return path and may be forwarded
     /// to another domain.
     pub(super) fn check_feedback_recipient(
         &self,
+        transaction: &MailTransaction,
         recipient: &Mailbox,
     ) -> Option<PolicyResult<RecipientAdmission>> {
         let catalog = self.node.catalog()?;
         let admission = policy::admit_feedback_recipient(&catalog, recipient);
-        if admission.is_none() && !self.transaction.is_feedback {
+        if admission.is_none() && !transaction.is_feedback {
             return None;
         }
-        if !self.transaction.admissions.is_empty() {
+        if !transaction.admissions.is_empty() {
             let reason = "a bounce or complaint needs a transaction of its own";
             return Some(Err(Refusal::new(Reply::too_many_recipients(), reason)));
         }

@@ -1,20 +1,21 @@
-//! Checks beyond the relay decision: block lists at RCPT, then verification and milters at the
-//! final dot.
+//! Checks beyond the relay decision: block lists for each recipient, then authors, verification and
+//! milters at the end of the content.
 
-use std::io;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use auth::dmarc::Policy;
 use auth::{AuthResults, Outcome};
+use futures::FutureExt;
 use message::author::{AuthorAddresses, AuthorError};
 use message::{Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::{DmarcDisposition, PolicyResult, RecipientDmarcModes};
 use resource::Catalog;
 use smtp::server::CommitRequest;
 
-use super::{MailTransaction, SmtpSessionHandler};
+use super::{MailClient, MailTransaction, MessageRefusal, RefusedPart};
 use crate::append::IncomingMessage;
 use crate::block_lists::BlockListHit;
 use crate::inspect::{InspectionPlan, MessageInspection};
@@ -29,110 +30,106 @@ pub(super) enum NotQueuedReason {
     Discarded(Ulid),
 }
 
-impl SmtpSessionHandler {
+impl MailClient {
     /// Returns the client's address for SPF and block lists, or `None` if only a proxy's address is
     /// known.
     fn address_for_checks(&self) -> Option<IpAddr> {
         self.peer.address_for_limits(self.node.address_source())
     }
 
-    /// Rejects a recipient if the client is on a block list and may not relay. The lists are
+    /// Rejects a recipient if the client, which may not relay, is on a block list. The lists are
     /// queried once per session.
     pub(super) async fn check_block_lists(
-        &mut self,
+        &self,
         recipient: &Mailbox,
-    ) -> io::Result<PolicyResult> {
-        if self.transaction.is_submission {
-            return Ok(Ok(()));
-        }
-        if self.block_list_hits.is_none() {
+        before_lookup: Pin<&mut impl Future<Output = ()>>,
+    ) -> PolicyResult {
+        if self.block_list_hits.get().is_none() {
             let lists = self.node.settings().block_lists;
             let mut listed = Vec::new();
             if let Some(client) = self.address_for_checks().filter(|_| !lists.is_empty()) {
-                // Send pending replies before the lookup.
-                self.flush().await?;
-                listed = Box::pin(self.node.block_lists.lookup(&lists, client)).await;
+                before_lookup.await;
+                listed = self.node.block_lists.lookup(&lists, client).boxed().await;
             }
-            self.block_list_hits = Some(listed);
+            self.block_list_hits.get_or_init(|| listed.into());
         }
         // RFC 5321 section 4.5.1: a client listed by mistake must be able to reach the postmaster.
         if recipient.local_part().eq_ignore_ascii_case("postmaster") {
-            return Ok(Ok(()));
+            return Ok(());
         }
-        let refusal = self
-            .block_list_hits
-            .iter()
-            .flatten()
-            .find_map(BlockListHit::rcpt_refusal);
-        Ok(refusal.map_or(Ok(()), Err))
+        let mut hits = self.applicable_block_list_hits(false).iter();
+        hits.find_map(BlockListHit::rcpt_refusal)
+            .map_or(Ok(()), Err)
     }
 
     /// Starts SPF, DKIM and DMARC verification at the first accepted recipient that needs it. The
     /// DNS lookups run while the content arrives.
-    pub(super) fn begin_spf_dkim_dmarc_checks(&mut self, recipient: &Mailbox) {
+    pub(super) fn begin_spf_dkim_dmarc_checks(
+        &self,
+        transaction: &mut MailTransaction,
+        recipient: &Mailbox,
+        helo: &str,
+    ) {
         let Some(catalog) = self.node.catalog() else {
             return;
         };
-        if self.transaction.is_submission && !self.is_for_another_tenant(&catalog, recipient) {
-            return;
-        }
-        self.transaction
-            .verification_modes
-            .add_recipient(&catalog, recipient);
-        if !self.transaction.verification_modes.needs_verification()
-            || self.transaction.verification.is_some()
+        if transaction.is_submission
+            && !self.is_for_another_tenant(transaction, &catalog, recipient)
         {
             return;
         }
-        let sender = self.transaction.return_path.as_ref();
+        transaction
+            .verification_modes
+            .add_recipient(&catalog, recipient);
+        if !transaction.verification_modes.needs_verification()
+            || transaction.verification.is_some()
+        {
+            return;
+        }
+        let sender = transaction.return_path.as_ref();
         let sender = sender.and_then(ReversePath::mailbox);
-        let (verifier, helo) = (
-            &self.node.verifier,
-            self.smtp.helo_name().unwrap_or_default(),
-        );
+        let verifier = &self.node.verifier;
         let verification = match self.address_for_checks() {
             Some(client) => verifier.begin(client, helo, sender),
             None => verifier.begin_without_address(helo, sender),
         };
-        self.transaction.verification = Some(Box::new(verification));
+        transaction.verification = Some(Box::new(verification));
     }
 
     /// Returns true if the recipient is in an inbound domain of a tenant that the client does not
     /// belong to.
-    fn is_for_another_tenant(&self, catalog: &Catalog, recipient: &Mailbox) -> bool {
+    fn is_for_another_tenant(
+        &self,
+        transaction: &MailTransaction,
+        catalog: &Catalog,
+        recipient: &Mailbox,
+    ) -> bool {
         let Some(inbound) = catalog.inbound_settings_for(recipient.destination().as_str()) else {
             return false;
         };
-        let sender = self.transaction.return_path.as_ref();
-        let sender = sender
-            .and_then(ReversePath::mailbox)
-            .map(Mailbox::destination);
+        let sender = transaction.sender_domain();
         let sender = sender.as_ref().map(|domain| domain.as_str());
-        policy::is_external_to(catalog, &self.policy_client(), sender, &inbound.tenant)
+        policy::is_external_to(catalog, &self.policy_context(), sender, &inbound.tenant)
     }
 
-    /// Runs the checks that depend on a submitted message's authors, at the final dot.
+    /// Runs the checks that depend on a submitted message's authors. A refusal comes with its label
+    /// for metrics and logs.
     pub(super) fn check_authors(
         &self,
         authors: Result<&AuthorAddresses, &AuthorError>,
         transaction: &mut MailTransaction,
         incoming: &mut IncomingMessage,
-    ) -> Result<(), NotQueuedReason> {
-        // Skip the checks if the message has already failed: its reply is decided, and its header
-        // may not have been parsed.
-        if incoming.has_failed() {
-            return Ok(());
-        }
-        let refused = |reason| {
-            move |refusal: policy::Refusal| NotQueuedReason::Refused(refusal.reply(), reason)
+    ) -> Result<(), (MessageRefusal, &'static str)> {
+        let refused = |part, reason| {
+            move |refusal: policy::Refusal| (MessageRefusal::new(refusal.reply(), part), reason)
         };
-        let (catalog, client) = (
-            self.require_catalog().map_err(refused("author"))?,
-            self.policy_client(),
-        );
-        policy::check_authors(&catalog, &client, authors).map_err(refused("author"))?;
+        let catalog = self.require_catalog();
+        let catalog = catalog.map_err(refused(RefusedPart::Message, "author"))?;
+        let client = self.policy_context();
+        policy::check_authors(&catalog, &client, authors)
+            .map_err(refused(RefusedPart::Author, "author"))?;
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
-            .map_err(refused("limit"))?;
+            .map_err(refused(RefusedPart::Message, "limit"))?;
         if let Some(inspection) = &mut incoming.inspection
             && authors
                 .is_ok_and(|authors| policy::is_authorized_for_authors(&catalog, &client, authors))
@@ -145,14 +142,15 @@ impl SmtpSessionHandler {
     /// Builds the inspection plan before the content starts. Returns `None` if no inspection is
     /// needed, as for most submitted mail.
     pub(super) fn build_inspection_plan(
-        &mut self,
+        &self,
+        transaction: &mut MailTransaction,
         catalog: &Catalog,
         envelope: &Envelope,
     ) -> Option<InspectionPlan> {
         let settings = catalog
             .edge_settings()
             .unwrap_or(&self.node.config.settings);
-        let submits = self.transaction.is_submission;
+        let submits = transaction.is_submission;
         let milters = milters::applicable_milters(&settings.milters, submits);
         // Also strip forged `Authentication-Results` from submitted mail to inbound domains,
         // because their servers trust our authserv-id regardless of the sender.
@@ -169,7 +167,7 @@ impl SmtpSessionHandler {
         Some(InspectionPlan {
             authserv_id: Arc::clone(id.unwrap_or(&self.hostname)),
             removes_forged_results: removes_forged,
-            verification: self.transaction.verification.take(),
+            verification: transaction.verification.take(),
             block_list_fields: self
                 .applicable_block_list_hits(submits)
                 .iter()
@@ -180,14 +178,16 @@ impl SmtpSessionHandler {
     }
 
     fn applicable_block_list_hits(&self, submits: bool) -> &[BlockListHit] {
-        let listed = self.block_list_hits.as_deref().filter(|_| !submits);
-        listed.unwrap_or_default()
+        match self.block_list_hits.get() {
+            Some(listed) if !submits => listed,
+            _ => &[],
+        }
     }
 
-    /// Completes verification and runs milters at the final dot. On success, all content and our
+    /// Completes verification and runs milters after the content. On success, all content and our
     /// header fields have been passed on for appending.
     pub(super) async fn verify_and_run_milters(
-        &mut self,
+        &self,
         inspection: MessageInspection,
         transaction: &MailTransaction,
         incoming: &mut IncomingMessage,
@@ -239,19 +239,21 @@ impl SmtpSessionHandler {
         let id = incoming.assign_id().await.ok_or_else(unreachable)?.id;
         content.reserve_exact(fields.len());
         content.splice(..0, fields.bytes());
-        let account = self.policy_client().account;
         let session = milter::SessionInfo {
             hostname: &self.hostname,
             listener: &self.listener.name,
             queue_id: &id.to_string(),
             client: self.peer.client,
             client_name: client_name.as_deref(),
-            helo: self.smtp.helo_name().unwrap_or_default(),
+            helo: incoming.helo(),
             tls: self.tls.as_ref().map(|tls| (tls.version, &*tls.cipher)),
-            login: account.as_ref().map(|account| (&*account.username, "")),
+            login: self
+                .account
+                .as_ref()
+                .map(|account| (&*account.username, "")),
             envelope: &commit.envelope,
         };
-        let (milters, bytes_max) = (&self.node.milters, self.message_bytes_max);
+        let (milters, bytes_max) = (&self.node.milters, incoming.message_bytes_max);
         let filtered = milters.run_chain(&plan.milters, &session, content.into(), bytes_max);
         let filtered = filtered.await;
         let decisive = filtered

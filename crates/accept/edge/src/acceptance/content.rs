@@ -1,0 +1,237 @@
+//! Takes the content of a message, and appends it to the queue once all checks have passed.
+
+use std::time::Instant;
+
+use futures::FutureExt;
+use message::trace::ReceivedProtocol;
+use message::{Envelope, Reply, ReversePath};
+use smtp::server::CommitRequest;
+
+use super::checks::NotQueuedReason;
+use super::{MailClient, MailTransaction, MessageOutcome, MessageRefusal, RefusedPart};
+use crate::append::{AppendOutcome, ClientInfo, IncomingMessage, QueueAppender};
+use crate::header_repair::RepairedHeader;
+use crate::log::MessageCheckResults;
+use crate::quota::QuotaReservation;
+
+impl MailClient {
+    /// Reserves the quota and starts the content, of at most `bytes_max` bytes. `envelope` has the
+    /// recipients that [`MailClient::add_recipient`] accepted.
+    pub fn begin_content(
+        &self,
+        transaction: &mut MailTransaction,
+        mut envelope: Envelope,
+        helo: &str,
+        protocol: ReceivedProtocol,
+        appender: QueueAppender,
+        bytes_max: u64,
+    ) -> Result<(), MessageRefusal> {
+        let refuse = |reply| MessageRefusal::new(reply, RefusedPart::Message);
+        let admissions = transaction.admissions.clone();
+        // This should not happen: every accepted recipient has an entry in `admissions`.
+        if admissions.len() != envelope.recipients.len() {
+            return Err(refuse(Reply::try_again()));
+        }
+        if let Some(quota) = &transaction.quota {
+            let reserved =
+                QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
+            let reserved =
+                reserved.map_err(|refusal| self.refuse_sender(&envelope.return_path, &refusal))?;
+            transaction.quota_reservation = Some(reserved);
+        }
+        // Queue a bounce or complaint with the null return path. Its sender may be forged, so no
+        // DSN must be sent to that sender.
+        if transaction.is_feedback {
+            envelope.return_path = ReversePath::Null;
+        }
+        for recipient in &mut envelope.recipients {
+            if let Some(postmaster) = self.node.resolve_postmaster_alias(recipient) {
+                *recipient = postmaster;
+            }
+        }
+        let catalog = self.require_catalog();
+        let catalog = catalog.map_err(|refusal| refuse(refusal.reply()))?;
+        let plan = self.build_inspection_plan(transaction, &catalog, &envelope);
+        let client = ClientInfo {
+            address: self.peer.client.ip(),
+            helo: helo.into(),
+            protocol,
+            listener: self.peer.listener.clone(),
+            tls: self.tls.clone(),
+            server_name: self.hostname.clone(),
+            is_submitter: transaction.is_submission,
+        };
+        let mut incoming = appender.begin_message(envelope.into(), admissions, client, bytes_max);
+        if let Some(plan) = plan {
+            incoming.start_inspection(plan);
+        }
+        transaction.incoming = Some(incoming);
+        Ok(())
+    }
+
+    /// Processes the next piece of content. A failure is reported by
+    /// [`MailClient::finish_message`], because SMTP can reply only after the final dot.
+    pub async fn push_content(&self, transaction: &mut MailTransaction, content: &[u8]) {
+        if let Some(incoming) = &mut transaction.incoming
+            && let Some(header) = incoming.push(content).await
+        {
+            self.accept_header(transaction, header).await;
+        }
+    }
+
+    /// Applies the options, then forwards the header. That order matters: an idempotency key picks
+    /// the shard, to which forwarding may already send a chunk.
+    async fn accept_header(&self, transaction: &mut MailTransaction, header: RepairedHeader) {
+        let applied = self.apply_options(transaction, header.options).await;
+        let Some(incoming) = &mut transaction.incoming else {
+            return;
+        };
+        match applied {
+            Ok(()) => incoming.inspect_and_forward(&header.content).await,
+            Err(refusal) => {
+                transaction.failed_part = refusal.part;
+                incoming.mark_failed(refusal.reply, "options");
+            }
+        }
+    }
+
+    /// Completes the header and runs the checks that need no other server. Returns the message,
+    /// ready for inspection.
+    pub(super) async fn end_content(
+        &self,
+        transaction: &mut MailTransaction,
+        commit: &mut CommitRequest,
+    ) -> Result<IncomingMessage, MessageRefusal> {
+        let incoming = transaction.incoming.as_mut();
+        if let Some(header) = incoming.and_then(IncomingMessage::end_header) {
+            self.accept_header(transaction, header).await;
+        }
+        let Some(mut incoming) = transaction.incoming.take() else {
+            let part = RefusedPart::Message;
+            return Err(MessageRefusal::new(Reply::try_again(), part));
+        };
+        let authors = incoming.take_authors(&mut commit.header);
+        let checked = match incoming.take_failure() {
+            Some((reply, reason)) => {
+                Err((MessageRefusal::new(reply, transaction.failed_part), reason))
+            }
+            None => self.check_authors(authors.as_ref(), transaction, &mut incoming),
+        };
+        if let Err((refusal, reason)) = checked {
+            let (id, findings) = (incoming.id(), MessageCheckResults::default());
+            self.logger()
+                .message_rejected(id, commit, &refusal.reply, reason, &findings);
+            count_message(reason);
+            return Err(refusal);
+        }
+        Ok(incoming)
+    }
+
+    /// Ends the transaction after its last content. Only this function reports a message as queued,
+    /// after the append has committed or a milter has discarded it.
+    pub async fn finish_message(
+        &self,
+        transaction: &mut MailTransaction,
+        mut commit: CommitRequest,
+    ) -> MessageOutcome {
+        let mut incoming = match self.end_content(transaction, &mut commit).await {
+            Ok(incoming) => incoming,
+            Err(refusal) => return MessageOutcome::Refused(refusal),
+        };
+        let mut findings = MessageCheckResults::default();
+        if let Some(inspection) = incoming.end_inspection() {
+            let checked = self.verify_and_run_milters(
+                *inspection,
+                transaction,
+                &mut incoming,
+                &mut commit,
+                &mut findings,
+            );
+            match checked.boxed().await {
+                Ok(()) => {}
+                Err(NotQueuedReason::Refused(reply, reason)) => {
+                    self.logger().message_rejected(
+                        incoming.id(),
+                        &commit,
+                        &reply,
+                        reason,
+                        &findings,
+                    );
+                    count_message(reason);
+                    return MessageOutcome::Refused(MessageRefusal::from_filter(reply));
+                }
+                Err(NotQueuedReason::Discarded(id)) => {
+                    transaction.keep_quota_charged(true);
+                    self.logger().message_discarded(id, &commit, &findings);
+                    count_message("discarded");
+                    return MessageOutcome::Queued(id);
+                }
+            }
+        }
+        // The timer starts here, because DNS lookups and milters have their own metrics.
+        let began = Instant::now();
+        let priority = policy::effective_priority(transaction.priority, &transaction.admissions);
+        transaction.priority = priority;
+        // The message may be queued even if this future is dropped.
+        transaction.keep_quota_charged(true);
+        let appended = incoming.finish_append(&commit, priority).await;
+        let seconds = began.elapsed().as_secs_f64();
+        metrics::histogram!("postroad_append_seconds").record(seconds);
+        self.report_append(transaction, &commit, appended, seconds, &findings)
+    }
+
+    /// Logs and counts the outcome of an append, and refunds the quota if it queued nothing.
+    fn report_append(
+        &self,
+        transaction: &mut MailTransaction,
+        commit: &CommitRequest,
+        appended: AppendOutcome,
+        seconds: f64,
+        findings: &MessageCheckResults,
+    ) -> MessageOutcome {
+        let log = self.logger();
+        let (label, outcome) = match appended {
+            AppendOutcome::Queued(id) => {
+                let mut admissions = transaction.admissions.iter();
+                let principal = admissions.find_map(|admission| admission.principal.as_deref());
+                log.message_accepted(id, commit, principal, seconds, findings);
+                ("queued", MessageOutcome::Queued(id))
+            }
+            AppendOutcome::Duplicate(original) => {
+                log.duplicate_ignored(original, commit);
+                ("duplicate", MessageOutcome::Duplicate(original))
+            }
+            AppendOutcome::KeyConflict => {
+                let detail = "the idempotency key was used for a different request";
+                let reply = Reply::bad_send_option().with_detail(detail);
+                log.message_rejected(None, commit, &reply, "key_conflict", findings);
+                ("key_conflict", MessageOutcome::KeyConflict)
+            }
+            AppendOutcome::Refused(id, reply, reason) => {
+                log.message_rejected(id, commit, &reply, reason, findings);
+                let refusal = MessageRefusal::new(reply, RefusedPart::Message);
+                (reason, MessageOutcome::Refused(refusal))
+            }
+            AppendOutcome::Unknown(id) => {
+                log.append_outcome_unknown(id, commit);
+                ("unknown", MessageOutcome::Unknown)
+            }
+        };
+        let may_be_queued = matches!(outcome, MessageOutcome::Queued(_) | MessageOutcome::Unknown);
+        transaction.keep_quota_charged(may_be_queued);
+        count_message(label);
+        outcome
+    }
+}
+
+impl MailTransaction {
+    fn keep_quota_charged(&mut self, keep: bool) {
+        if let Some(reservation) = &mut self.quota_reservation {
+            reservation.is_spent = keep;
+        }
+    }
+}
+
+fn count_message(outcome: &'static str) {
+    metrics::counter!("postroad_accepted_messages_total", "outcome" => outcome).increment(1);
+}
