@@ -4,6 +4,7 @@
 //! the expected bounds. It returns whether the parser accepted the input, so that a test can check
 //! that the seed inputs exercise more than the first error path.
 
+mod api_request;
 mod dns_records;
 mod files;
 mod message;
@@ -18,6 +19,7 @@ mod proxy_header;
 #[path = "../../../crates/deliver/feedback/src/report/mod.rs"]
 mod report_parser;
 
+pub use api_request::api_request;
 pub use dns_records::{dkim, dmarc, spf};
 pub use files::keys;
 pub use message::{address, header, mime, report};
@@ -29,8 +31,9 @@ pub use sessions::{smtp_client, smtp_server};
 pub type FuzzCheckFn = fn(&[u8]) -> bool;
 
 /// Every target, by the name of its directory in `seeds/`.
-pub const TARGETS: [(&str, FuzzCheckFn); 13] = [
+pub const TARGETS: [(&str, FuzzCheckFn); 14] = [
     ("address", address),
+    ("api_request", api_request),
     ("dkim", dkim),
     ("dmarc", dmarc),
     ("header", header),
