@@ -13,7 +13,8 @@ use crate::report::MarkdownTable;
 use crate::systems::{Kind, SystemUnderTest};
 use crate::{KeepRunningFlag, machine};
 
-const MEASUREMENT_PAIR_COUNT: usize = 10;
+/// The number of ratios from which a confidence interval is computed.
+pub const MEASUREMENT_PAIR_COUNT: usize = 10;
 /// Load runs of each build that add up to one pair of CPU measurements. A shared machine's speed
 /// changes within seconds, so the runs are many and short.
 const RUNS_PER_PAIR: u64 = 12;
@@ -139,7 +140,7 @@ pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
 }
 
 /// Returns the lower 95 % confidence bound, the geometric mean and the upper bound of the ratios.
-fn confidence_interval(ratios: [f64; MEASUREMENT_PAIR_COUNT]) -> [f64; 3] {
+pub fn confidence_interval(ratios: [f64; MEASUREMENT_PAIR_COUNT]) -> [f64; 3] {
     let (logs, count) = (ratios.map(f64::ln), MEASUREMENT_PAIR_COUNT as f64);
     let mean = logs.iter().sum::<f64>() / count;
     let squares: f64 = logs.iter().map(|log| (log - mean).powi(2)).sum();

@@ -6,6 +6,7 @@
 //! load.rs      sends and counts messages
 //! floor.rs     starts tests/floor, the minimal baseline relay
 //! compare.rs   CPU per message of two builds, in alternating runs
+//! http.rs      CPU per message by HTTP compared with SMTP, in alternating runs
 //! latency.rs   latency from the final dot to the 250, compared with a plain fdatasync
 //! idle.rs      CPU use of an idle cluster
 //! failover.rs  downtime per shard after kill -9 of the node that leads the most shards
@@ -38,6 +39,7 @@ mod console;
 mod failover;
 mod floor;
 mod history;
+mod http;
 mod idle;
 mod latency;
 mod load;
@@ -69,6 +71,8 @@ enum Benchmark {
     Smtp(smtp::Options),
     /// CPU per message of two programs, ten pairs in turns. Needs root and Postfix
     Compare(compare::Options),
+    /// CPU per message by HTTP and by SMTP, on kept connections, in alternating runs
+    Http(http::Options),
     /// From the final dot to the 250 with one session, beside a bare fdatasync. Needs root and Postfix
     Latency(latency::Options),
     /// CPU of each node of a cluster without mail. Needs root and Postfix
@@ -164,6 +168,7 @@ fn run(cli: Cli) -> Result<()> {
     match cli.what {
         Benchmark::Smtp(options) => smtp::run(&options, &keep_running),
         Benchmark::Compare(options) => compare::run(&options, &keep_running),
+        Benchmark::Http(options) => runtime.block_on(http::run(&options, &keep_running)),
         Benchmark::Latency(options) => latency::run(&options, &keep_running),
         Benchmark::Idle(common) => idle::run(&common, &keep_running),
         Benchmark::Append(options) => append::run(&options, &keep_running, &runtime),

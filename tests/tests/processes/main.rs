@@ -6,6 +6,7 @@ mod disk;
 mod doctor;
 mod hang;
 mod history;
+mod http;
 mod kills;
 mod limits;
 mod load;

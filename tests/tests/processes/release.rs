@@ -1,5 +1,5 @@
-//! Upgrades a first-release cluster node by node under load, rolls back while the storage format is
-//! held, then completes the upgrade.
+//! Upgrades a cluster of each earlier release node by node under load, rolls back while the storage
+//! format is held, then completes the upgrade.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,15 +7,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use harness::child::run;
+use harness::process::api::{ApiConnection, ApiRequest};
+use harness::process::cluster::ApiAccess;
 use harness::process::node::program;
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    check_queued_once,
 };
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Messages that each mix of versions must accept before the next node is replaced.
 const MESSAGES_BETWEEN_STEPS: u64 = 100;
+/// The first ID of the messages that are sent by HTTP. It lies above all that are sent by SMTP.
+const FIRST_HTTP_ID: u64 = 1_000_000;
 
 /// Returns RelayDomain manifests that put each test domain in its own tenant namespace and route it
 /// to `port`.
@@ -70,11 +75,57 @@ async fn rolling_restart(
     Ok(())
 }
 
+async fn apply_resources(cluster: &Cluster) -> Result<()> {
+    let files = cluster.resources_dir();
+    wait_for_output(cluster, &["apply", "-f", &files.to_string_lossy()], "").await
+}
+
+/// Checks that an idempotency key is refused, with advice, while the old format cannot store it.
+async fn check_idempotency_key_is_refused(api: &ApiAccess) -> Result<()> {
+    let request = ApiRequest::json(ApiAccess::SENDER, "r@d0.test", FIRST_HTTP_ID, "Too early")
+        .with_idempotency_key("too-early".to_owned());
+    let mut connection = ApiConnection::open(api.edges[0], &api.key).await?;
+    let answer = connection.send(request).await?;
+    ensure!(
+        answer
+            .as_ref()
+            .is_err_and(|text| text.starts_with("503") && text.contains("upgrade")),
+        "{answer:?}"
+    );
+    Ok(())
+}
+
+/// Sends the same requests to each edge in turn.
+async fn send_to_each_edge(api: &ApiAccess) -> Result<Vec<LoadGenerator>> {
+    let load = MailWorkload {
+        first_id: FIRST_HTTP_ID,
+        api_key: Some(api.key.clone()),
+        ..MailWorkload::new(MESSAGES_BETWEEN_STEPS, &RECIPIENT_DOMAINS)
+    };
+    let mut clients = Vec::new();
+    for edge in &api.edges {
+        let mut client = LoadGenerator::start_with_addresses(vec![*edge], load.clone());
+        client.wait_until_done(WAIT_TIMEOUT).await?;
+        clients.push(client);
+    }
+    Ok(clients)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the first release, which takes ten minutes once"]
 async fn first_release_upgrades_and_rolls_back_under_load() {
+    upgrade_and_roll_back_under_load("f4e3126").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds the second release, which takes ten minutes once"]
+async fn second_release_upgrades_and_rolls_back_under_load() {
+    upgrade_and_roll_back_under_load("dca5622d").await;
+}
+
+async fn upgrade_and_roll_back_under_load(commit: &str) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("first-release");
-    let old = PathBuf::from(run(&mut Command::new(script)).unwrap().trim());
+    let old = PathBuf::from(run(Command::new(script).arg(commit)).unwrap().trim());
     let new = program().unwrap();
     let sink = FakeNextHop::start().await.unwrap();
     let spec = ClusterSpec {
@@ -82,6 +133,7 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
         ..ClusterSpec::with_default_nodes(&[])
     };
     let mut cluster = Cluster::new_unstarted(spec).unwrap();
+    let edges = cluster.separate_edge_addresses().unwrap();
     std::fs::write(
         cluster.resources_dir().join("all.yaml"),
         tenant_domains_yaml(sink.port),
@@ -90,19 +142,18 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
     for name in cluster.node_names_with_prefix("") {
         cluster.spawn_node_with_binary(&name, &old).unwrap();
     }
-    let files = cluster.resources_dir();
-    wait_for_output(&cluster, &["apply", "-f", files.to_str().unwrap()], "")
-        .await
-        .unwrap();
+    apply_resources(&cluster).await.unwrap();
     for name in cluster.node_names_with_prefix("") {
         cluster.wait_until_ready(&name).await.unwrap();
     }
     let begun = Instant::now();
     let load = MailWorkload {
         pause: Duration::from_millis(50),
+        // The domain of the default sender gets an account later, and then needs a login.
+        sender: "sender@elsewhere.test".to_owned(),
         ..MailWorkload::new(200_000, &RECIPIENT_DOMAINS)
     };
-    let mut client = LoadGenerator::start(&cluster.edges, load);
+    let mut client = LoadGenerator::start_with_addresses(edges, load);
     client.wait_for_acks(1, WAIT_TIMEOUT).await.unwrap();
     let mut attempts = client.attempt_log.attempts().into_values().flatten();
     let id = attempts.find_map(|attempt| attempt.queued_as).unwrap();
@@ -127,9 +178,14 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
     wait_for_output(&cluster, &["upgrade"], "is on hold")
         .await
         .unwrap();
+    let api = cluster.declare_api(new).unwrap();
+    apply_resources(&cluster).await.unwrap();
+    api.wait_until_listening().await.unwrap();
+    check_idempotency_key_is_refused(&api).await.unwrap();
     wait_for_output(&cluster, &["upgrade", "finish"], "latest")
         .await
         .unwrap();
+    let http_clients = send_to_each_edge(&api).await.unwrap();
     client
         .wait_for_acks(
             client.attempt_log.acked_count() + 10 * MESSAGES_BETWEEN_STEPS,
@@ -149,6 +205,8 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
     let silence = client.attempt_log.longest_ack_gap(begun, Instant::now());
     println!("{tally}; longest time without a 250: {silence:.2?}");
     tally.assert_ok();
+    let queued = check_queued_once(&Vec::from_iter(&http_clients), &sink).unwrap();
+    assert_eq!(queued as u64, MESSAGES_BETWEEN_STEPS);
     assert_eq!(
         sink.messages_without_id(),
         Vec::<String>::new(),

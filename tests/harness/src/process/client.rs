@@ -1,5 +1,5 @@
-//! An SMTP load generator. Sends numbered messages over several connections, retries each until it
-//! gets 250, and records every attempt.
+//! A load generator. Sends numbered messages over several connections, retries each until it gets
+//! 250, and records every attempt. Over HTTP, the status 202 takes the place of 250.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,10 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use base64::Engine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+
+use super::api::{ApiConnection, ApiRequest};
 
 /// Delay before retrying a message.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -144,6 +147,8 @@ pub struct MailWorkload {
     pub size_range: (usize, usize),
     /// Pause between messages on one connection.
     pub pause: Duration,
+    /// Sends by HTTP with this API key, instead of SMTP. Each message has an idempotency key.
+    pub api_key: Option<String>,
 }
 
 impl MailWorkload {
@@ -157,11 +162,23 @@ impl MailWorkload {
             domains: domains.iter().map(|d| (*d).to_owned()).collect(),
             size_range: (300, 10 << 10),
             pause: Duration::ZERO,
+            api_key: None,
         }
     }
 
-    fn recipient_domain(&self, id: u64) -> &str {
-        &self.domains[id as usize % self.domains.len()]
+    fn recipient(&self, id: u64) -> String {
+        format!("r{id}@{}", self.domains[id as usize % self.domains.len()])
+    }
+
+    /// Returns the request for a message. Raw MIME and JSON take turns.
+    fn api_request(&self, id: u64, content: &[u8]) -> ApiRequest {
+        let to = self.recipient(id);
+        let request = if id.is_multiple_of(2) {
+            ApiRequest::raw(&self.sender, &to, content.to_vec().into())
+        } else {
+            ApiRequest::json(&self.sender, &to, id, &String::from_utf8_lossy(content))
+        };
+        request.with_idempotency_key(format!("message-{id}"))
     }
 
     /// Returns the content of a message, which is deterministic for each ID.
@@ -280,7 +297,7 @@ impl SenderTask {
     }
 
     async fn run(mut self) {
-        let mut connection: Option<SmtpClientConnection> = None;
+        let mut connection: Option<EdgeConnection> = None;
         loop {
             let number = self.next.fetch_add(1, Ordering::SeqCst);
             if number >= self.load.count {
@@ -304,7 +321,7 @@ impl SenderTask {
                 tokio::time::sleep(self.load.pause).await;
             }
         }
-        if let Some(mut open) = connection {
+        if let Some(EdgeConnection::Smtp(mut open)) = connection {
             let _ = open.write.write_all(b"QUIT\r\n").await;
         }
     }
@@ -312,31 +329,35 @@ impl SenderTask {
     /// Makes one attempt. Returns `Some` on 250, containing the connection if it can be reused.
     async fn try_send_message(
         &self,
-        open: Option<SmtpClientConnection>,
+        open: Option<EdgeConnection>,
         id: u64,
         message: &[u8],
-    ) -> Option<Option<SmtpClientConnection>> {
+    ) -> Option<Option<EdgeConnection>> {
         let mut begun = Instant::now();
         let mut dot_sent = false;
         let attempt = async {
             let mut connection = match open {
                 Some(connection) => connection,
-                None => {
-                    match SmtpClientConnection::open(self.edges[self.edge_index % self.edges.len()])
+                None => match self.connect().await? {
+                    Ok(connection) => connection,
+                    Err(refused) => return Ok((None, Err(refused))),
+                },
+            };
+            let mut on_final_dot = || {
+                dot_sent = true;
+                begun = Instant::now();
+            };
+            let answer = match &mut connection {
+                EdgeConnection::Smtp(smtp) => {
+                    let to = self.load.recipient(id);
+                    smtp.send_message(&self.load.sender, &to, message, on_final_dot)
                         .await?
-                    {
-                        Ok(connection) => connection,
-                        Err(refused) => return Ok((None, Err(refused))),
-                    }
+                }
+                EdgeConnection::Api(api) => {
+                    on_final_dot();
+                    api.send(self.load.api_request(id, message)).await?
                 }
             };
-            let to = format!("r{id}@{}", self.load.recipient_domain(id));
-            let answer = connection
-                .send_message(&self.load.sender, &to, message, || {
-                    dot_sent = true;
-                    begun = Instant::now();
-                })
-                .await?;
             anyhow::Ok((Some(connection), answer))
         };
         let result = tokio::time::timeout(SUBMISSION_ATTEMPT_TIMEOUT, attempt).await;
@@ -349,11 +370,41 @@ impl SenderTask {
         let acked = outcome == SubmissionOutcome::Acked;
         self.attempt_log
             .record_attempt(id, begun, outcome, queued_as);
-        acked.then(|| connection.filter(|c| c.sent < MESSAGES_PER_CONNECTION))
+        acked.then(|| connection.filter(EdgeConnection::is_reusable))
+    }
+
+    /// Connects to the current edge. The inner error is the server's rejection.
+    async fn connect(&self) -> Result<Result<EdgeConnection, String>> {
+        let edge = self.edges[self.edge_index % self.edges.len()];
+        Ok(match &self.load.api_key {
+            Some(key) => Ok(EdgeConnection::Api(ApiConnection::open(edge, key).await?)),
+            None => SmtpClientConnection::open(edge)
+                .await?
+                .map(EdgeConnection::Smtp),
+        })
     }
 }
 
-struct SmtpClientConnection {
+/// A kept connection to an edge.
+pub enum EdgeConnection {
+    /// By SMTP.
+    Smtp(SmtpClientConnection),
+    /// By HTTP.
+    Api(ApiConnection),
+}
+
+impl EdgeConnection {
+    fn is_reusable(&self) -> bool {
+        let sent = match self {
+            EdgeConnection::Smtp(smtp) => smtp.sent,
+            EdgeConnection::Api(api) => api.sent,
+        };
+        sent < MESSAGES_PER_CONNECTION
+    }
+}
+
+/// A kept SMTP connection to an edge.
+pub struct SmtpClientConnection {
     read: BufReader<tokio::net::tcp::OwnedReadHalf>,
     write: tokio::net::tcp::OwnedWriteHalf,
     sent: usize,
@@ -361,7 +412,7 @@ struct SmtpClientConnection {
 
 impl SmtpClientConnection {
     /// Connects and sends EHLO. The inner error is the server's rejection.
-    async fn open(edge: SocketAddr) -> Result<Result<SmtpClientConnection, String>> {
+    pub async fn open(edge: SocketAddr) -> Result<Result<SmtpClientConnection, String>> {
         let stream = TcpStream::connect(edge).await?;
         stream.set_nodelay(true)?;
         let (read, write) = stream.into_split();
@@ -382,9 +433,20 @@ impl SmtpClientConnection {
         Ok(Ok(connection))
     }
 
+    /// Logs in with AUTH PLAIN.
+    pub async fn log_in(&mut self, username: &str, password: &str) -> Result<()> {
+        let response = format!("\0{username}\0{password}");
+        let response = base64::engine::general_purpose::STANDARD.encode(response);
+        let command = format!("AUTH PLAIN {response}\r\n");
+        self.write.write_all(command.as_bytes()).await?;
+        let reply = self.read_reply().await?;
+        anyhow::ensure!(reply.starts_with("235"), "the login failed: {reply}");
+        Ok(())
+    }
+
     /// Sends a message and returns the queue ID from the 250, or the rejection. Calls `dot` just
     /// before writing the final dot.
-    async fn send_message(
+    pub async fn send_message(
         &mut self,
         from: &str,
         to: &str,

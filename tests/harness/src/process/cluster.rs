@@ -1,5 +1,6 @@
 //! A cluster of real processes on loopback.
 
+mod api;
 mod commands;
 mod monitoring;
 mod queues;
@@ -20,6 +21,7 @@ use super::net::http_get;
 use super::node::{Process, program};
 use super::partition::{NetworkPartition, QUEUE_NODE_BASE_GID};
 use crate::name_server;
+pub use api::ApiAccess;
 
 const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
 /// Timeout for a node to become ready. Elections take two seconds, or longer on a loaded machine.
@@ -28,6 +30,15 @@ const NODE_READY_TIMEOUT: Duration = Duration::from_secs(40);
 const EMPTY_QUEUE_POLLS_REQUIRED: usize = 4;
 /// Poll interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The EdgePool of a cluster that declares no other.
+const DEFAULT_EDGE_POOL: &str = "\
+---
+apiVersion: postroad.dev/v1alpha1
+kind: EdgePool
+metadata: {name: edge}
+spec: {limits: {connectionsPerSource: 1000}}
+";
 
 /// The layout and settings of a test cluster.
 #[derive(Clone)]
@@ -111,13 +122,19 @@ impl Cluster {
         let mut cluster = Cluster::new_unstarted(spec)?;
         let mut names = cluster.node_names_with_prefix("");
         names.retain(|name| !name.starts_with(prefix));
-        for name in &names {
-            cluster.spawn_node(name)?;
-        }
-        for name in &names {
-            cluster.wait_until_ready(name).await?;
-        }
+        cluster.start_nodes(&names).await?;
         Ok(cluster)
+    }
+
+    /// Starts these stopped nodes and waits until each is ready.
+    pub async fn start_nodes(&mut self, names: &[String]) -> Result<()> {
+        for name in names {
+            self.spawn_node(name)?;
+        }
+        for name in names {
+            self.wait_until_ready(name).await?;
+        }
+        Ok(())
     }
 
     /// Creates a cluster's directories, certificates, ports and resources without starting any
@@ -228,13 +245,9 @@ apiVersion: postroad.dev/v1alpha1
 kind: RelayCluster
 metadata: {name: chaos}
 spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
----
-apiVersion: postroad.dev/v1alpha1
-kind: EdgePool
-metadata: {name: edge}
-spec: {limits: {connectionsPerSource: 1000}}
 "
         .to_owned();
+        all += DEFAULT_EDGE_POOL;
         for (n, (domain, port)) in self.spec.relays.iter().enumerate() {
             all += &format!(
                 "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}}}\n\

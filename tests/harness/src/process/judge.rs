@@ -1,10 +1,10 @@
 //! Compares acknowledged messages with delivered ones.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow, ensure};
 use message::Digest;
 
 use super::client::{LoadGenerator, SubmissionAttempt, SubmissionOutcome};
@@ -112,6 +112,37 @@ pub fn check_delivery(
     tally
 }
 
+/// Checks that each message of clients that use idempotency keys was queued at most once: all its
+/// acknowledgements and delivered copies must name the same queue ID. An acknowledged message must
+/// have arrived. Returns the number of acknowledged messages.
+///
+/// # Errors
+/// Names the first message that was lost, queued twice or permanently refused.
+pub fn check_queued_once(clients: &[&LoadGenerator], sink: &FakeNextHop) -> Result<usize> {
+    let mut acked: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
+    for (id, attempts) in clients.iter().flat_map(|one| one.attempt_log.attempts()) {
+        let queue_ids = acked.entry(id).or_default();
+        for attempt in attempts {
+            if let SubmissionOutcome::Refused(text) = &attempt.outcome {
+                let is_temporary = text.starts_with("503") || text.starts_with("504");
+                ensure!(is_temporary, "message {id} was refused with {text}");
+            }
+            queue_ids.extend(attempt.queued_as);
+        }
+    }
+    let copies = sink.received_by_message_id();
+    for (id, acked) in &acked {
+        let arrived = copies.get(id).into_iter().flatten().map(received_queue_id);
+        let arrived: Result<BTreeSet<String>, String> = arrived.collect();
+        let arrived = arrived.map_err(|reason| anyhow!("message {id}: {reason}"))?;
+        ensure!(
+            arrived.len() <= 1 && acked.is_subset(&arrived),
+            "message {id} was acknowledged as {acked:?} and arrived as {arrived:?}"
+        );
+    }
+    Ok(acked.values().filter(|ids| !ids.is_empty()).count())
+}
+
 fn tally_message(
     tally: &mut DeliverySummary,
     id: u64,
@@ -174,21 +205,20 @@ fn tally_message(
 
 /// Checks that `sent` follows the `Received` field unchanged, and returns the field's ULID.
 fn verify_received_message(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
-    let part = |range: Range<usize>| {
-        let part = copy
-            .prefix
-            .get(range.start..range.end.min(copy.prefix.len()));
-        String::from_utf8_lossy(part.unwrap_or_default())
-    };
     if copy.rest_len_and_digest != (sent.len(), Digest::compute(sent)) {
         return Err(format!(
             "{} octets after its trace field for {} sent, or others: {}",
             copy.rest_len_and_digest.0,
             sent.len(),
-            part(0..800)
+            copy.prefix_text(0..800)
         ));
     }
-    let trace = part(copy.received_field.clone());
+    received_queue_id(copy)
+}
+
+/// Returns the ULID in the relay's `Received` field.
+fn received_queue_id(copy: &ReceivedMessage) -> Result<String, String> {
+    let trace = copy.prefix_text(copy.received_field.clone());
     let lines: Vec<&str> = trace.split_inclusive("\r\n").collect();
     let folded = |line: &str| line.starts_with([' ', '\t']) && line.ends_with("\r\n");
     let is_trace = lines

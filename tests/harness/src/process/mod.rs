@@ -6,6 +6,7 @@
 //! node.rs       one process: log file, kill -9, SIGTERM, peak memory
 //! cluster.rs    queue, edge and delivery nodes on loopback, with directories and certificates
 //! client.rs     sends messages with unique ids, retries until 250, and records every attempt
+//! api.rs        a kept connection to the HTTP API
 //! sink.rs       the next hop, which stores accepted messages byte for byte
 //! judge.rs      finds lost, corrupted and duplicated messages, and the cause of duplicates
 //! partition.rs  partitions a queue node from its peers
@@ -17,6 +18,7 @@
 //! Dropping the values cleans everything up, including during a panic. A panic also prints the tail
 //! of each log.
 
+pub mod api;
 pub mod client;
 pub mod cluster;
 pub mod damage;
@@ -30,7 +32,7 @@ pub mod sink;
 
 pub use client::{AttemptLog, LoadGenerator, MailWorkload};
 pub use cluster::{Cluster, ClusterSpec};
-pub use judge::check_delivery;
+pub use judge::{check_delivery, check_queued_once};
 pub use partition::NetworkPartition;
 pub use sink::{FakeNextHop, FinalDotVerdict, VerdictFn};
 

@@ -36,6 +36,16 @@ pub struct ReceivedMessage {
     pub rest_len_and_digest: (usize, Digest),
 }
 
+impl ReceivedMessage {
+    /// Returns the part of `range` that lies within the prefix, as text.
+    pub fn prefix_text(&self, range: Range<usize>) -> String {
+        let part = self
+            .prefix
+            .get(range.start..range.end.min(self.prefix.len()));
+        String::from_utf8_lossy(part.unwrap_or_default()).into_owned()
+    }
+}
+
 /// How the fake next hop replies to the final dot that ends a message's SMTP DATA.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FinalDotVerdict {
