@@ -3,6 +3,8 @@
 //! A missing Postfix is a failure; `POSTROAD_SKIP_INTEROP=1` skips these tests. They need root,
 //! because each Postfix has its own config and queue.
 
+#[path = "interop/api_relay.rs"]
+mod api_relay;
 #[path = "interop/chunking.rs"]
 mod chunking;
 #[path = "interop/clients.rs"]
@@ -23,6 +25,8 @@ mod late_bounces;
 mod logins;
 #[path = "interop/next_hops.rs"]
 mod next_hops;
+#[path = "interop/openapi.rs"]
+mod openapi;
 #[path = "interop/outbound_tls.rs"]
 mod outbound_tls;
 #[path = "interop/relay.rs"]
@@ -31,6 +35,8 @@ mod relay;
 mod report;
 #[path = "interop/rspamd.rs"]
 mod rspamd;
+#[path = "interop/sdks.rs"]
+mod sdks;
 #[path = "interop/settings.rs"]
 mod settings;
 #[path = "interop/signatures.rs"]

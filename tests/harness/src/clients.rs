@@ -12,8 +12,10 @@ pub fn mail_client_sources_dir() -> PathBuf {
 }
 
 /// Returns the directory of a language's clients, fetching their libraries on first use. Returns
-/// `None` if `POSTROAD_SKIP_CLIENTS` names the language.
-pub fn fetch_client_libraries(language: &str) -> Result<Option<PathBuf>> {
+/// `None` if `POSTROAD_SKIP_CLIENTS` names the language. `clients` is a language, with `-sdks`
+/// appended for the mail providers' SDKs.
+pub fn fetch_client_libraries(clients: &str) -> Result<Option<PathBuf>> {
+    let language = clients.trim_end_matches("-sdks");
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
     if skipped.split_whitespace().any(|one| one == language) {
         eprintln!(
@@ -22,7 +24,7 @@ pub fn fetch_client_libraries(language: &str) -> Result<Option<PathBuf>> {
         return Ok(None);
     }
     let output = Command::new(mail_client_sources_dir().join("fetch"))
-        .arg(language)
+        .arg(clients)
         .stdin(Stdio::null())
         .output()?;
     ensure!(

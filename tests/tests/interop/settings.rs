@@ -69,13 +69,13 @@ const fn with_client_libraries(
     }
 }
 
-/// Returns code block `number` (from 0) under `heading` in the manual page.
-fn example(heading: &str, number: usize) -> Result<String> {
+/// Returns code block `number` (from 0) under `heading` in the manual page `path`.
+pub fn example(path: &str, heading: &str, number: usize) -> Result<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .context("the package lies in the workspace")?;
-    let page = fs::read_to_string(root.join(MANUAL_PAGE))?;
-    let missing = || format!("{MANUAL_PAGE} has no example {number} below {heading:?}");
+    let page = fs::read_to_string(root.join(path))?;
+    let missing = || format!("{path} has no example {number} below {heading:?}");
     let (_, section) = page
         .split_once(&format!("# {heading}\n"))
         .with_context(missing)?;
@@ -90,7 +90,7 @@ fn example(heading: &str, number: usize) -> Result<String> {
 
 impl DocumentedApplication {
     fn settings_from_manual(&self) -> Result<String> {
-        example(self.heading, self.example_index)
+        example(MANUAL_PAGE, self.heading, self.example_index)
     }
 
     /// Returns the account name used in the settings.
@@ -154,7 +154,7 @@ fn check_applications_send(applications: &[DocumentedApplication]) {
     with_relay(RESOURCES_YAML, |relay| {
         fs::write(
             relay.resources_dir().join("edge.yaml"),
-            example(DEVICES_HEADING, 0)?,
+            example(MANUAL_PAGE, DEVICES_HEADING, 0)?,
         )?;
         let mut accounts = BTreeMap::new();
         for application in applications {
