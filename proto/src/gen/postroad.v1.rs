@@ -1463,7 +1463,7 @@ pub struct Handout {
     #[prost(uint32, tag = "12")]
     pub lost_attempts: u32,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandoutMessage {
     #[prost(string, tag = "1")]
     pub tenant: ::prost::alloc::string::String,
@@ -1503,11 +1503,6 @@ pub struct HandoutMessage {
     /// Wall time for which the message was scheduled, or 0.
     #[prost(uint64, tag = "16")]
     pub send_at_ms: u64,
-    /// This field and the next are set only if `tenant` submitted the message.
-    #[prost(message, optional, tag = "17")]
-    pub labels: ::core::option::Option<Labels>,
-    #[prost(string, tag = "18")]
-    pub original_sender: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandoutRecipient {
@@ -2371,7 +2366,8 @@ pub struct AckConfigRequest {
     #[prost(string, tag = "5")]
     pub files: ::prost::alloc::string::String,
     /// The node's `CONFIG_FEATURE_LEVEL`. Level 1 adds domain suppression and access limits, level 2
-    /// CA bundles and smart host settings, and level 3 `delivery.catch`. Older releases send 0.
+    /// CA bundles and smart host settings, level 3 `delivery.catch`, and level 4 HTTP listeners and
+    /// API keys. Older releases send 0.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
     /// With `files`, the namespaces of the RelayDomains in that directory.

@@ -82,6 +82,20 @@ impl RecipientTracker {
         self.sent.get(&id).map(|sent| &sent.body)
     }
 
+    /// Checks that an event has its message's labels if its tenant submitted them, and else none.
+    pub fn check_event_labels(&self, event: &events::Event) -> Result<(), String> {
+        let Some(sent) = self.sent.get(&event.message) else {
+            return Ok(());
+        };
+        let labels = sent.labels.as_ref();
+        let visible = labels.filter(|(_, tenant)| **tenant == *event.tenant);
+        let found = event.labels.as_ref().map(|labels| labels.to_wire());
+        if found.as_ref() != visible.map(|(labels, _)| labels) {
+            return Err(format!("an event has the wrong labels: {event:?}"));
+        }
+        Ok(())
+    }
+
     /// Checks that a queue item leased to a delivery node has the tenant, class, recipients and
     /// content with which the edge sent it.
     pub fn check_leased_item(&self, handout: &v1::Handout) -> Result<(), String> {
@@ -98,16 +112,6 @@ impl RecipientTracker {
         };
         if handout.body != sent.body {
             return Err(format!("{item} is handed out with another body"));
-        }
-        let visible = sent
-            .labels
-            .as_ref()
-            .filter(|(_, tenant)| *tenant == message.tenant);
-        if message.labels.as_ref() != visible.map(|(labels, _)| labels) {
-            return Err(format!(
-                "{item} is handed out with the labels {:?}",
-                message.labels
-            ));
         }
         for recipient in &handout.recipients {
             let number = recipient.recipient;

@@ -276,6 +276,9 @@ impl Simulation {
         self.model
             .apply_and_check_entry(entry.index, facts, &effects)?;
         let model = &mut self.model;
+        for event in &events {
+            model.recipients.check_event_labels(event)?;
+        }
         model
             .history
             .check_entry_events(entry.index, events, &mut model.rows)?;

@@ -230,10 +230,7 @@ fn check_suppressions(relay: &ApiRelay) {
         first["suppressions"][1]["address"], "y@example.com",
         "{first}"
     );
-    let next = format!(
-        "/v1/suppressions?after={}",
-        first["next"].as_str().unwrap()
-    );
+    let next = format!("/v1/suppressions?after={}", first["next"].as_str().unwrap());
     let (_, second) = relay.get("shop", &next);
     assert_eq!(
         second["suppressions"][0]["address"], "z@example.com",

@@ -18,10 +18,10 @@ use queue::retry::{AttemptHistory, RetryDecision};
 use queue::scheduler::{DeliveryCapacity, Scheduler};
 use queue::version::KEY_VALUE_RECORDS_VERSION;
 use queue::{
-    AdminAction, AdminActionOutcome, AdminItemsCommand, Annotations, AppendCommand, Command,
-    DeliveryVerdict, DsnItemRecipients, Effect, Item, ItemDeliveryReport, ItemEnvelope, ItemId,
-    ItemState, ItemTimerCommand, LaneKey, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken,
-    LogEntry, Message, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession, QueuedDsn,
+    AdminAction, AdminActionOutcome, AdminItemsCommand, AppendCommand, Command, DeliveryVerdict,
+    DsnItemRecipients, Effect, Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState,
+    ItemTimerCommand, LaneKey, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken, LogEntry,
+    Message, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession, QueuedDsn,
     RECORDS_PER_SHARD_MAX, Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite,
     RecordWriteOutcome, SendOptions, TimerKey, Timestamp, retry, version,
 };
@@ -1170,9 +1170,6 @@ impl Leader {
         } else {
             None
         };
-        let annotations = Annotations::load(item.message, &message, rows)
-            .filter(|it| it.are_visible_to(row.tenant(&message), &message))
-            .unwrap_or_default();
         let return_path = if planted(Bug::ItemReturnPathIgnored) {
             &message.return_path
         } else {
@@ -1207,8 +1204,6 @@ impl Leader {
                 head: head.map(Into::into),
                 dsn: dsn.map(Into::into),
                 send_at_ms: message.send_at_ms(),
-                labels: annotations.labels.map(|labels| labels.to_wire()),
-                original_sender: annotations.original_sender.to_string(),
             }),
         };
         let event = Box::new(v1::LeaseEvent {

@@ -155,9 +155,10 @@ pub fn labels_and_rewritten_addresses_are_handed_out() {
         let handout = shard.first_handout_for_item(number);
         let message = handout.message.as_ref().expect("a message");
         let recipient = &handout.recipients[0].original_address;
-        let found = [&message.return_path, &message.original_sender, recipient];
-        assert_eq!(found.map(String::as_str), addresses, "item {number}");
-        assert!(message.labels == labels, "the labels of item {number}");
+        let event = shard.events.iter().find(|it| it.item == number as u32);
+        let sender = &event.expect("an acceptance").original_sender;
+        let found: [&str; 3] = [&message.return_path, sender, recipient];
+        assert_eq!(found, addresses, "item {number}");
         shard.settle_item(number, &result_for_reply_code(250));
         let events = shard.events.iter().filter(|it| it.item == number as u32);
         let found: Vec<_> = events
