@@ -114,7 +114,8 @@ pub fn with_api_key_hash(text: &str, hash: &str) -> Option<String> {
         Some(field) => field,
         None => {
             let field = lines.iter().position(|line| line.trim_end() == "spec:")? + 1;
-            let line = format!("{}{API_KEY_HASHES_FIELD}:", indent(lines.get(field)?));
+            let sibling = first_content_line(&lines[field..])?;
+            let line = format!("{}{API_KEY_HASHES_FIELD}:", indent(sibling));
             lines.insert(field, line);
             field
         }
@@ -125,7 +126,7 @@ pub fn with_api_key_hash(text: &str, hash: &str) -> Option<String> {
         None => format!("{}  ", indent(&lines[field])),
     };
     lines.insert(field + 1, format!("{entry_indent}- {hash}"));
-    Some(lines.join("\n") + "\n")
+    Some(join_like(text, &lines))
 }
 
 /// Removes the line that contains `hash`. If it was the last entry, leaves an empty list, which
@@ -137,7 +138,7 @@ pub fn without_api_key_hash(text: &str, hash: &str) -> Option<String> {
     if first_list_entry(&lines[field + 1..]).is_none() {
         lines[field] = lines[field].replacen(':', ": []", 1);
     }
-    Some(lines.join("\n") + "\n")
+    Some(join_like(text, &lines))
 }
 
 fn api_key_hashes_line(lines: &[String]) -> Option<usize> {
@@ -145,11 +146,25 @@ fn api_key_hashes_line(lines: &[String]) -> Option<usize> {
     lines.position(|line| line.trim_start().starts_with(API_KEY_HASHES_FIELD))
 }
 
-/// Returns the first line that is neither blank nor a comment, if it is a list entry.
-fn first_list_entry(lines: &[String]) -> Option<&String> {
+/// Joins lines with the line ending that `original` uses.
+fn join_like(original: &str, lines: &[String]) -> String {
+    let ending = if original.contains("\r\n") {
+        "\r\n"
+    } else {
+        "\n"
+    };
+    lines.join(ending) + ending
+}
+
+/// Returns the first line that is neither blank nor a comment.
+fn first_content_line(lines: &[String]) -> Option<&String> {
     let is_content = |line: &&String| !line.trim().is_empty() && !line.trim().starts_with('#');
-    let first = lines.iter().find(is_content)?;
-    first.trim_start().starts_with("- ").then_some(first)
+    lines.iter().find(is_content)
+}
+
+/// Returns the first line with content, if it is a list entry.
+fn first_list_entry(lines: &[String]) -> Option<&String> {
+    first_content_line(lines).filter(|line| line.trim_start().starts_with("- "))
 }
 
 fn indent(line: &str) -> &str {
@@ -219,6 +234,18 @@ mod tests {
         assert_eq!(none, with_list(" []\n"));
         assert_eq!(with_api_key_hash(&none, "K1").unwrap(), one);
         assert_eq!(without_api_key_hash(&with_list(" [K1, K2]\n"), "K1"), None);
+    }
+
+    #[test]
+    fn api_key_edits_keep_line_endings_and_skip_blank_lines_and_comments() {
+        let rest = "\r\n# Ours.\r\n  state: Active\r\n";
+        let one = with_api_key_hash(&format!("spec:\r\n{rest}"), "K1").unwrap();
+        assert_eq!(
+            one,
+            format!("spec:\r\n  apiKeyHashes:\r\n    - K1\r\n{rest}")
+        );
+        let none = without_api_key_hash(&one, "K1").unwrap();
+        assert_eq!(none, format!("spec:\r\n  apiKeyHashes: []\r\n{rest}"));
     }
 
     #[test]
