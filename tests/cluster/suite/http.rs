@@ -191,7 +191,8 @@ fn send_from_pod(relay: &Relay<'_>) -> Result<String> {
         Ok(())
     })?;
     let log = cluster.kubectl(&["-n", APP_NAMESPACE, "logs", "send"])?;
-    let accepted = log.strip_prefix("202 ");
+    // The log also has stderr, where Python may warn about files that the pod lacks.
+    let accepted = log.lines().find_map(|line| line.strip_prefix("202 "));
     let accepted = accepted.with_context(|| format!("the pod's request failed: {log}"))?;
     let accepted: Value = serde_json::from_str(accepted)?;
     Ok(accepted["id"]
