@@ -238,6 +238,29 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
     Ok(queue.stop_node(1).await??)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edge_with_read_access_may_only_drop_mail() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut queue, edge) = start_queue_with_tenant(dir.path()).await?;
+    let (ca, own) = (dir.path().join("ca"), dir.path().join("api"));
+    pki::issue_node_certificate(&ca, pki::Grant::EDGE_WITH_READ_ACCESS, "api", &own)?;
+    append_two_tenant_message(&edge, 1).await;
+    let shop = queue.client_for_role("api")?.for_tenant("shop")?;
+    let mail = shop.admin_client();
+    let (listed, _) = mail.list_queue_items(&ItemFilter::default(), 10).await?;
+    let items: Vec<_> = listed.into_iter().filter_map(|one| one.item).collect();
+    for action in [AdminAction::Hold, AdminAction::Release, AdminAction::Retry] {
+        let refused = mail.apply_action(action, items.clone(), "bob", "").await;
+        assert!(
+            matches!(&refused, Err(CallError::Forbidden { text }) if text.contains("only cancel")),
+            "{action:?}: {refused:?}"
+        );
+    }
+    let dropped = mail.apply_action(AdminAction::Drop, items, "bob", "");
+    assert_eq!(dropped.await?.done, 1);
+    Ok(queue.stop_node(1).await??)
+}
+
 /// Returns every RPC in the `.proto` files, as `Service/Method`.
 fn all_rpc_names() -> Result<Vec<String>> {
     let mut all = Vec::new();

@@ -41,6 +41,17 @@ impl Dialect {
         }
     }
 
+    /// Returns the dialect in which a request is answered.
+    pub fn of_request(method: &Method, path: &str) -> Dialect {
+        match Dialect::of_path(path) {
+            // SES v1 is served at the root, which is also where people look first.
+            Some(Dialect::SesV1) if matches!(*method, Method::GET | Method::HEAD) => {
+                Dialect::Native
+            }
+            dialect => dialect.unwrap_or(Dialect::Native),
+        }
+    }
+
     /// Returns the name for logs and metrics.
     pub fn name(self) -> &'static str {
         match self {
@@ -106,9 +117,9 @@ pub enum Route {
 /// # Errors
 /// Fails if no route has the path, or none has it with this method.
 pub fn route(method: &Method, path: &str) -> Result<Route, ApiError> {
-    match Dialect::of_path(path) {
-        None | Some(Dialect::Native) => native::route(method, path),
-        Some(dialect) => {
+    match Dialect::of_request(method, path) {
+        Dialect::Native => native::route(method, path),
+        dialect => {
             let endpoint = providers::route(dialect, method, path)?;
             Ok(Route::Send(SendEndpoint::Provider(endpoint)))
         }

@@ -208,6 +208,12 @@ async fn run_session(
         Ok(first) if proxy::begins_header(&first) => {
             Err(io::Error::other(proxy::UNTRUSTED_PROXY_MESSAGE))
         }
+        // An HTTP method starts with a capital letter, which no TLS record type does.
+        Ok(first) if protocol.http.is_some() && first[0].is_ascii_uppercase() => {
+            metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
+            tracing::info!(%client, "refused plain HTTP on an HTTPS listener; the client must use https://");
+            return Box::pin(http::refuse_plain_http(socket)).await;
+        }
         Ok(_) => tls::accept_tls(config, socket, node.config.handshake_timeout).await,
         Err(error) => {
             metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);

@@ -11,6 +11,7 @@ use std::path::Path;
 use resource::dkim::PublicKey;
 use resource::{Catalog, CompiledResources, DkimKeyFile, HostnameCandidates};
 
+use super::account::missing_http_listener_warning;
 use super::key_files;
 use super::print_json;
 use super::table::sanitize_for_terminal;
@@ -73,6 +74,12 @@ fn collect_keys_and_warnings<'a>(
     }
     warnings.extend(unqualified_name_warnings(&catalog));
     warnings.extend(forbidden_webhook_warnings(&catalog));
+    if catalog
+        .accounts()
+        .any(|account| !account.api_keys.is_empty())
+    {
+        warnings.extend(missing_http_listener_warning(compiled).map(String::from));
+    }
     let postmaster = catalog
         .edge_settings()
         .and_then(|edge| edge.postmaster.as_ref());

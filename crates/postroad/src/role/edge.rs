@@ -74,7 +74,7 @@ pub fn edge_config(
         let file = self_signed_dir.map(|dir| dir.join("tls.crt").display().to_string());
         tracing::info!(
             file,
-            "using a self-signed TLS certificate for SMTP clients that log in; configure the clients to trust it, or pass a certificate from a trusted CA with --tls"
+            "using a self-signed TLS certificate for SMTP logins and HTTPS; configure the clients to trust it, or pass a certificate from a trusted CA with --tls"
         );
     }
     config.listen_tls = tls.listen_tls;

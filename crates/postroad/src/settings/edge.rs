@@ -15,7 +15,8 @@ use super::{
 pub struct Edge {
     #[command(flatten)]
     pub node: ClientNode,
-    /// Addresses to listen on for SMTP; the default listens on both IPv4 and IPv6
+    /// Addresses to listen on for SMTP; the default listens on both IPv4 and IPv6. HTTP listeners
+    /// are declared in the EdgePool
     #[arg(
         long,
         env = "POSTROAD_LISTEN",

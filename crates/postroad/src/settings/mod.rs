@@ -109,7 +109,7 @@ pub enum Command {
     Up(Up),
     /// Create an initial configuration with a DKIM key and an account, interactively or from flags
     Init(Init),
-    /// Run an edge node, which accepts mail over SMTP
+    /// Run an edge node, which accepts mail over SMTP and HTTP
     Edge(Edge),
     /// Run a queue node, or inspect and manage queued mail
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]

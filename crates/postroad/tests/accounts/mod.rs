@@ -110,6 +110,32 @@ fn api_keys_are_made_and_revoked_as_the_manual_says() {
 }
 
 #[test]
+fn an_api_key_without_an_http_listener_causes_a_warning() {
+    const WARNING: &str = "API keys need an HTTP listener";
+    let env = TestEnv::new(0);
+    let files = ResourceDir::new(&env);
+    let warns = |command: &str| {
+        let arguments: Vec<_> = command.split(' ').chain(["-o", "json"]).collect();
+        let output = files.run_postroad(&arguments);
+        assert!(output.status.success(), "{}", combined_output(&output));
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap();
+        let warns = String::from_utf8_lossy(&output.stderr).contains(WARNING);
+        assert_eq!(files.run_ok(&["check"]).contains(WARNING), warns);
+        warns
+    };
+    assert!(!warns("account add web --sender shop.example"));
+    assert!(warns("account add shop --sender shop.example --api-key"));
+    for (protocol, expected) in [("SMTP", true), ("HTTP", false)] {
+        let pool = format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
+             spec: {{listeners: [{{name: only, protocol: {protocol}, port: 8443}}]}}\n"
+        );
+        fs::write(files.dir.join("edge.yaml"), pool).unwrap();
+        assert_eq!(warns("account key shop"), expected, "{protocol}");
+    }
+}
+
+#[test]
 fn an_account_is_made_changed_and_removed_in_its_file() {
     let env = TestEnv::new(9);
     let files = ResourceDir::new(&env);

@@ -11,7 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;
@@ -120,6 +120,24 @@ pub(crate) async fn serve_connection(
     if activity.into_inner().has_unread_body {
         let _ = timeout(LINGER_TIMEOUT, discard_input(&mut socket)).await;
     }
+}
+
+/// Answers a client that sent plain HTTP to an HTTPS listener. Its request is not parsed.
+pub(crate) async fn refuse_plain_http(mut socket: TcpStream) {
+    let text = "this port serves HTTPS; use an https:// address. If the request had an API key, it \
+         was sent unencrypted and may have been exposed; replace it if others can read this \
+         network\n";
+    let response = format!(
+        "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\
+         Content-Length: {}\r\n\r\n{text}",
+        text.len()
+    );
+    let answer = async {
+        if socket.write_all(response.as_bytes()).await.is_ok() && socket.shutdown().await.is_ok() {
+            discard_input(&mut socket).await;
+        }
+    };
+    let _ = timeout(LINGER_TIMEOUT, answer).await;
 }
 
 async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) {

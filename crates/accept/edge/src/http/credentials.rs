@@ -238,7 +238,7 @@ fn missing_bearer() -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, text)
 }
 
-fn invalid_key() -> ApiError {
+pub(super) fn invalid_key() -> ApiError {
     let text = "invalid API key or token, or not allowed from this address; the edge node's log \
          has the reason";
     ApiError::new(ErrorKind::Unauthenticated, text)

@@ -23,6 +23,6 @@ mod state;
 mod suppressions;
 mod tenant_queue;
 
-pub(crate) use connection::{CONNECTION_REFUSED_RESPONSE, serve_connection};
+pub(crate) use connection::{CONNECTION_REFUSED_RESPONSE, refuse_plain_http, serve_connection};
 pub use embedded::HttpApi;
 pub(crate) use state::HttpState;

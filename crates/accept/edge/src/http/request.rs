@@ -34,10 +34,12 @@ pub(super) async fn respond(
         // A client without a valid key must neither keep its connection nor fill the log.
         if client.account.is_none() && !state.node.config.accept_any_login {
             close_after(&mut response);
-            if state
-                .anonymous_refusals
-                .try_acquire(Instant::now())
-                .is_none()
+            // An invalid key is already logged as a failed login, with the real reason.
+            if error == credentials::invalid_key()
+                || state
+                    .anonymous_refusals
+                    .try_acquire(Instant::now())
+                    .is_none()
             {
                 return response;
             }
@@ -69,7 +71,7 @@ pub(super) fn close_after(response: &mut Response<Bytes>) {
 
 /// Returns the API in whose format a request is answered.
 pub(super) fn dialect_of(head: &Parts) -> Dialect {
-    Dialect::of_path(head.uri.path()).unwrap_or(Dialect::Native)
+    Dialect::of_request(&head.method, head.uri.path())
 }
 
 /// Returns an ID for the responses that carry one.

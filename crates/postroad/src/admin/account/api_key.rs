@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use resource::CompiledResources;
 use resource::document::AccountBody;
 use resource::encode::API_KEY_HASHES_MAX;
 use sasl::api_key::{AccountTag, ApiKey, ApiKeyHash};
@@ -63,6 +64,15 @@ pub fn describe_api_keys(fingerprints: &[String]) -> String {
     }
 }
 
+/// Returns a warning for the holder of an API key, unless the resources declare an HTTP listener.
+pub fn missing_http_listener_warning(compiled: &CompiledResources) -> Option<&'static str> {
+    let mut listeners = compiled.edge.iter().flat_map(|edge| &edge.listeners);
+    (!listeners.any(|listener| listener.is_http())).then_some(
+        "API keys need an HTTP listener, and this directory declares none; add \
+         `{name: https, protocol: HTTP, port: 8443}` to spec.listeners in the EdgePool",
+    )
+}
+
 /// Runs `postroad account key`.
 pub async fn run(settings: &AccountKey) -> Result<(), Failure> {
     match (&settings.files, &settings.revoke) {
@@ -110,6 +120,7 @@ async fn add(settings: &AccountKey, dir: &Path) -> Result<(), Failure> {
             "{failure}\nWithout -f, this command prints a key and the hash to add to `apiKeyHashes`"
         ))
     })?;
+    directory.warn_without_http_listener();
     drop(directory);
     let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;
     print_result(settings.output, &rollout, &file, name, &key);

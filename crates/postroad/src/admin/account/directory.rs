@@ -11,6 +11,7 @@ use prost::Message;
 use resource::document::AccountBody;
 use resource::{CompiledResources, DocumentKey, DocumentKind, declares_account, declares_nothing};
 
+use super::api_key::missing_http_listener_warning;
 use super::yaml_edit::YamlEdit;
 use crate::failure::Failure;
 use crate::resource_dir;
@@ -112,6 +113,13 @@ impl AccountFileDirectory {
         accounts
             .find(is_account)
             .map(|one| one.secret_name.as_str())
+    }
+
+    /// Prints a warning if no listener accepts API keys.
+    pub fn warn_without_http_listener(&self) {
+        if let Some(warning) = missing_http_listener_warning(&self.compiled) {
+            eprintln!("postroad: warning: {warning}");
+        }
     }
 
     /// Creates a new file in the directory.

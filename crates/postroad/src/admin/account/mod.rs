@@ -29,7 +29,7 @@ use crate::first_start;
 use crate::settings::{
     AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
 };
-pub(super) use api_key::{api_key_fingerprints, describe_api_keys};
+pub(super) use api_key::{api_key_fingerprints, describe_api_keys, missing_http_listener_warning};
 use client_settings::ClientSettings;
 use directory::AccountFileDirectory;
 use rollout::RolloutStatus;
@@ -134,6 +134,9 @@ async fn create_account(
         other => format!("account-{name}.{other}.yaml"),
     };
     let file = directory.add_file(&file, &account.to_yaml())?;
+    if settings.api_key {
+        directory.warn_without_http_listener();
+    }
     drop(directory);
     let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;
     print_result(settings.output, &rollout, &file, name, handout);

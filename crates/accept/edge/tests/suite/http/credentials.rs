@@ -1,5 +1,6 @@
 //! Who may send: keys, signatures, the TLS rule, forwarded addresses and failed attempts.
 
+use std::io::{Read, Seek};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -63,6 +64,32 @@ async fn only_the_openapi_document_needs_no_key_and_reading_needs_read_access() 
         assert_eq!(refused.status, 403, "{route}");
         assert!(refused.body.to_string().contains("http.readAccess"));
     }
+}
+
+#[tokio::test]
+async fn root_path_points_to_the_openapi_document() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let root = exchange(&world, &request("GET /", "", "")).await;
+    assert_eq!(root.status, 404);
+    let detail = root.body["detail"].to_string();
+    assert!(detail.contains("/v1/openapi.json"), "{root:?}");
+}
+
+#[tokio::test]
+async fn invalid_key_is_logged_once() {
+    let log = Arc::new(tempfile::tempfile().unwrap());
+    let lines = tracing_subscriber::fmt().with_ansi(false);
+    let _guard = tracing::subscriber::set_default(lines.with_writer(log.clone()).finish());
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    for headers in [bearer(9), String::new()] {
+        assert_eq!(exchange(&world, &send_request(&headers)).await.status, 401);
+    }
+    let mut text = String::new();
+    (&*log).rewind().unwrap();
+    (&*log).read_to_string(&mut text).unwrap();
+    assert_eq!(text.matches("login failed").count(), 1, "{text}");
+    assert!(text.contains("no API key"), "{text}");
+    assert!(!text.contains("has the reason"), "{text}");
 }
 
 #[tokio::test]
@@ -135,6 +162,14 @@ async fn listeners_follow_the_pool_while_the_node_runs() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
+    // The body exceeds the socket buffers, so it can be sent only if the edge keeps reading.
+    let plain = request("POST /v1/messages", &bearer(1), &"x".repeat(8 << 20));
+    let mut mistaken = SmtpTestClient::connect(socket.peer_addr().unwrap()).await;
+    let refused = mistaken.exchange(&plain).await;
+    assert_eq!(refused.status, 400);
+    assert!(refused.body.to_string().contains("https://"), "{refused:?}");
+    drop(mistaken);
+
     let mut client = tls_handshake(socket, "mx.test").await;
     assert_eq!(client.exchange(&send_request(&bearer(1))).await.status, 202);
     assert!(last_content(&world).contains(" with HTTPS"));
