@@ -185,18 +185,12 @@ async fn large_requests_at_once_stay_within_the_memory_budget() {
     let idle = edge.resident_memory_bytes().unwrap();
     let [json, raw] = large_requests();
     // JSON bodies are held in memory, and eight of them without a budget would exceed the limit.
-    // Raw ones are streamed as in SMTP, where gRPC keeps a copy of each chunk that is under way.
     let bursts = [
-        ("JSON", json, pick_by_test_size(8, 50), MEMORY_BUDGET_BYTES),
-        (
-            "raw",
-            raw,
-            pick_by_test_size(1, 50),
-            2 * MEMORY_BUDGET_BYTES,
-        ),
+        ("JSON", json, pick_by_test_size(8, 50)),
+        ("raw", raw, pick_by_test_size(1, 50)),
     ];
     let mut sent = 0;
-    for (kind, request, count, content_bytes_max) in bursts {
+    for (kind, request, count) in bursts {
         let begun = Instant::now();
         let send = async |request| {
             let mut connection = ApiConnection::open(api.edges[0], &api.key).await?;
@@ -214,7 +208,7 @@ async fn large_requests_at_once_stay_within_the_memory_budget() {
             growth >> 20,
             idle >> 20
         );
-        assert!(growth <= content_bytes_max + UNCOUNTED_MEMORY_BYTES_MAX);
+        assert!(growth <= MEMORY_BUDGET_BYTES + UNCOUNTED_MEMORY_BYTES_MAX);
     }
     // A message is acknowledged when it is committed, but counted only when it is applied.
     let admin = cluster.admin_client().unwrap();

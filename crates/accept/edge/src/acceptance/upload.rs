@@ -66,7 +66,7 @@ impl MailClient {
         content: &[Bytes],
         request_digest: [u8; 32],
     ) -> MessageOutcome {
-        let mut upload = match self.begin_held(submission, content).await {
+        let mut upload = match self.begin_reserved(submission, total_bytes(content)).await {
             Ok(upload) => upload,
             Err(refusal) => return MessageOutcome::Refused(refusal),
         };
@@ -86,7 +86,7 @@ impl MailClient {
         CHUNK_COPIES_MAX * content_bytes.min(CHUNK_BYTES_MAX) + whole_copy
     }
 
-    /// Checks the envelope of a message whose content is streamed. The upload reserves its own
+    /// Checks the envelope of a streamed message of unknown size. The upload reserves its own
     /// memory, so the caller must hold no reservation.
     pub async fn begin_upload(&self, submission: Submission) -> Result<Upload<'_>, MessageRefusal> {
         self.begin(submission, self.node.appender.clone(), 0).await
@@ -101,10 +101,12 @@ impl MailClient {
         }
     }
 
-    async fn begin_held(
+    /// Checks the envelope of a message of `content_bytes` bytes. The upload reserves no memory,
+    /// so the caller's reservation must include [`MailClient::send_memory_bytes`].
+    pub async fn begin_reserved(
         &self,
         submission: Submission,
-        content: &[Bytes],
+        content_bytes: u64,
     ) -> Result<Upload<'_>, MessageRefusal> {
         let unlimited = MemoryBudget::new(usize::MAX);
         let appender = QueueAppender {
@@ -112,8 +114,7 @@ impl MailClient {
             memory: unlimited,
             ..self.node.appender.clone()
         };
-        let bytes = content.iter().map(Bytes::len).sum::<usize>() as u64;
-        self.begin(submission, appender, bytes).await
+        self.begin(submission, appender, content_bytes).await
     }
 
     /// Checks the envelope and starts the content, which has at least `known_bytes` bytes.
@@ -188,6 +189,10 @@ impl MailClient {
         self.logger().command_refused(Some(sender), &rejection);
         MessageRefusal::new(rejection.reply, RefusedPart::Message)
     }
+}
+
+fn total_bytes(content: &[Bytes]) -> u64 {
+    content.iter().map(Bytes::len).sum::<usize>() as u64
 }
 
 impl Upload<'_> {
@@ -270,7 +275,10 @@ impl DryRun<'_> {
         submission: Submission,
         content: &[Bytes],
     ) -> Result<(), MessageRefusal> {
-        let mut upload = self.client.begin_held(submission, content).await?;
+        let mut upload = self
+            .client
+            .begin_reserved(submission, total_bytes(content))
+            .await?;
         let is_in_header = |transaction: &MailTransaction| {
             let incoming = transaction.incoming.as_ref();
             incoming.is_some_and(IncomingMessage::is_collecting_header)

@@ -69,9 +69,9 @@ impl RequestBody {
         self.check_size(self.declared_bytes.unwrap_or(0))
     }
 
-    /// Returns Content-Length, or the size limit if the body is chunked.
-    pub fn expected_bytes(&self) -> u64 {
-        self.declared_bytes.unwrap_or(self.bytes_max)
+    /// Returns Content-Length, or `None` if the body is chunked.
+    pub fn declared_bytes(&self) -> Option<u64> {
+        self.declared_bytes
     }
 
     /// Computes the SHA-256 of everything that is read from now on.

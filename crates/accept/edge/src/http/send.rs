@@ -118,14 +118,22 @@ impl SendHandler<'_> {
         if key.is_some() {
             body.start_hashing();
         }
-        let start = self.read_start(client, &envelope, body).await?;
+        let (bytes, tenant) = (raw_memory_bytes(client, body), tenant_of(client));
+        body.reserve(&self.state.budget, &tenant, bytes).await?;
+        let start = read_start(&envelope, body).await?;
         let mut outgoing = Outgoing::from_raw(start, envelope)?;
         let start = std::mem::take(&mut outgoing.content);
         let refused = |refusal| refusal_to_error(refusal, &outgoing);
-        let upload = client.begin_upload(submission(&outgoing, key.clone()));
-        let mut upload = upload.await.map_err(refused)?;
-        // From here on, the upload reserves memory chunk by chunk.
-        body.release_memory();
+        let submission = submission(&outgoing, key.clone());
+        let upload = if let Some(bytes) = body.declared_bytes() {
+            client.begin_reserved(submission, bytes).await
+        } else {
+            let upload = client.begin_upload(submission).await;
+            // From here on, the upload reserves memory chunk by chunk.
+            body.release_memory();
+            upload
+        };
+        let mut upload = upload.map_err(refused)?;
         for piece in start {
             upload.push(piece).await.map_err(refused)?;
         }
@@ -135,31 +143,6 @@ impl SendHandler<'_> {
         let identity = self.identity(key, &body.take_sha256());
         let result = outcome_to_result(upload.finish(identity.digest).await, &outgoing);
         Ok(SendEndpoint::Message.respond(&[result], new_request_id()))
-    }
-
-    /// Reads as much of a raw message as it takes to complete its envelope.
-    async fn read_start(
-        &self,
-        client: &MailClient,
-        envelope: &RawEnvelope,
-        body: &mut RequestBody,
-    ) -> Result<Bytes, ApiError> {
-        let bytes = body.expected_bytes().min(2 * HEADER_BYTES_MAX as u64);
-        let tenant = tenant_of(client);
-        body.reserve(&self.state.budget, &tenant, bytes as usize)
-            .await?;
-        let (mut start, mut scanned) = (BytesMut::new(), 0);
-        while let Some(piece) = body.next_piece().await? {
-            start.extend_from_slice(&piece);
-            // `is_ready` scans from the beginning. Ask at each doubling, to keep the work linear.
-            if start.len() >= 2 * scanned {
-                if envelope.is_ready(&start) {
-                    break;
-                }
-                scanned = start.len();
-            }
-        }
-        Ok(start.freeze())
     }
 
     async fn parse(&self, endpoint: SendEndpoint, text: &Bytes) -> Result<SendRequest, ApiError> {
@@ -213,6 +196,31 @@ impl RequestIdentity {
             ..key
         })
     }
+}
+
+/// Reads as much of a raw message as it takes to complete its envelope.
+async fn read_start(envelope: &RawEnvelope, body: &mut RequestBody) -> Result<Bytes, ApiError> {
+    let (mut start, mut scanned) = (BytesMut::new(), 0);
+    while let Some(piece) = body.next_piece().await? {
+        start.extend_from_slice(&piece);
+        // `is_ready` scans from the beginning. Ask at each doubling, to keep the work linear.
+        if start.len() >= 2 * scanned {
+            if envelope.is_ready(&start) {
+                break;
+            }
+            scanned = start.len();
+        }
+    }
+    Ok(start.freeze())
+}
+
+/// Returns the bytes of memory to reserve for a raw message: its start and, if its size is known,
+/// the chunks that are on their way to the queue.
+fn raw_memory_bytes(client: &MailClient, body: &RequestBody) -> usize {
+    let start_bytes_max = 2 * HEADER_BYTES_MAX;
+    body.declared_bytes().map_or(start_bytes_max, |bytes| {
+        start_bytes_max.min(bytes as usize) + client.send_memory_bytes(bytes as usize)
+    })
 }
 
 /// Returns the bytes of memory that it takes to parse and queue a body of this size.
