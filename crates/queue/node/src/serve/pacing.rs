@@ -57,7 +57,8 @@ impl Pacing for GrpcServices {
         let is_done = response.not_leader.is_none() && response.refusal.is_empty();
         if let Some(pause) = request
             .pause
-            .filter(|one| is_done && request.resume && one.class.is_empty())
+            .filter(|_| is_done && request.resume)
+            .filter(|one| one.class.is_empty() && one.source_address.is_empty())
         {
             let (to, ended) = oneshot::channel();
             let resume = AllocatorEvent::Resume(pause.provider, pause.tenant, to);
