@@ -13,3 +13,4 @@ mod room;
 mod send_options;
 mod tenants;
 mod upgrade;
+mod version_gates;
