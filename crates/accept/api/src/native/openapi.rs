@@ -122,6 +122,11 @@ fn operation(id: &str, summary: &str, success: (u16, Value), errors: &[u16]) -> 
             responses.insert(status.to_string(), reference);
         }
     }
+    // The HTTP library gives these answers before a route is known, so they have no body.
+    for (status, part) in [("414", "URL"), ("431", "request's header")] {
+        let description = format!("The {part} is too large. Nothing was done.");
+        responses.insert(status.into(), json!({"description": description}));
+    }
     json!({"operationId": id, "summary": summary, "responses": responses})
 }
 
