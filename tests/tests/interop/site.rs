@@ -46,7 +46,8 @@ pub struct DnsTestEnv {
     pub sink: FakeNextHop,
     /// The Tokio runtime on which the fake next hop runs.
     pub runtime: Runtime,
-    resolver: String,
+    /// The address of the name server.
+    pub resolver: String,
     _knot: Knot,
     dir: TempDir,
 }
@@ -98,6 +99,11 @@ impl DnsTestEnv {
         })
     }
 
+    /// Returns the path of the private key whose public key is published under the selector `rsa`.
+    pub fn key_path(&self) -> PathBuf {
+        self.dir.path().join("key")
+    }
+
     /// Writes a file in the test environment's temporary directory and returns its path.
     pub fn write(&self, name: &str, text: &str) -> Result<PathBuf> {
         let path = self.dir.path().join(name);
@@ -116,7 +122,7 @@ impl DnsTestEnv {
     ) -> Result<String> {
         let fields = run(Command::new(DEBIAN_PYTHON_PATH)
             .args(["-c", DKIM_SIGN_SCRIPT])
-            .arg(self.dir.path().join("key"))
+            .arg(self.key_path())
             .arg(self.write("unsigned", message)?)
             .args([domain, canonicalization])
             .args(selectors))

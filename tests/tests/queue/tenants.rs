@@ -334,6 +334,53 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_edge_may_only_create_and_read_the_srs_key() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut queue, edge) = start_queue_with_tenant(dir.path()).await?;
+    let (edge, shop) = (
+        edge.records_client(),
+        queue.client_for_role("shop")?.records_client(),
+    );
+    let (name, other) = (rpc::client::SRS_KEY_RECORD_NAME, "return-path/-/key");
+    let create = |key: &'static str, byte| v1::RecordWrite {
+        key: key.into(),
+        value: Some(vec![byte; 32].into()),
+        expected: Some(0),
+        expires_ms: 0,
+    };
+    let is_forbidden =
+        |error: Option<CallError>| matches!(error, Some(CallError::Forbidden { .. }));
+    let written = shop.write(0, vec![create(name, 9)], Vec::new()).await;
+    assert!(is_forbidden(written.err()));
+    for byte in [1, 2] {
+        edge.write(0, vec![create(name, byte)], Vec::new()).await?;
+    }
+    let (mut replace, mut delete, mut expiring) =
+        (create(name, 3), create(name, 3), create(name, 3));
+    (replace.expected, delete.value, expiring.expires_ms) = (None, None, 1);
+    for writes in [
+        vec![replace],
+        vec![delete],
+        vec![expiring],
+        vec![create(other, 3)],
+        vec![create(name, 3), create(other, 3)],
+    ] {
+        assert!(is_forbidden(edge.write(0, writes, Vec::new()).await.err()));
+    }
+    let stored = edge.get(0, vec![name.into()]).await?.remove(0).unwrap();
+    assert_eq!(stored.value, vec![1; 32]);
+    for (client, keys) in [
+        (&edge, &[other][..]),
+        (&edge, &[name, other]),
+        (&shop, &[name]),
+    ] {
+        let keys = keys.iter().map(|key| Bytes::from(*key)).collect();
+        assert!(is_forbidden(client.get(0, keys).await.err()));
+    }
+    Ok(queue.stop_node(1).await??)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_rpcs_require_delivery_or_admin_role() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut queue, _edge) = start_queue_with_tenant(dir.path()).await?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lease::ItemId;
 use lease::transaction::{is_local_rejection, is_retryable_on_next_host};
 use message::code::report;
-use message::{AddressError, Envelope, Mailbox, Reply, ReversePath};
+use message::{AddressError, Destination, Envelope, Mailbox, Reply, ReversePath};
 use proto::v1;
 use smtp::client::{
     DeliveryVerdict, FailureScope, RecipientOutcome, SessionFailure, Stage, Transaction,
@@ -98,6 +98,20 @@ impl DeliveryItem {
             Ok(mailbox) => mailbox.destination().as_str().to_owned().into(),
             Err(_) => destination.into(),
         }
+    }
+
+    /// Returns the domain to which the mail was sent, if an alias replaced its recipients. It is
+    /// the same for all recipients of an item.
+    pub(crate) fn addressed_domain(&self) -> Option<Destination> {
+        let original = &self.handout.recipients.first()?.original_address;
+        Some(Mailbox::parse(original, true).ok()?.destination())
+    }
+
+    /// Returns whether the sender is an authorized client or the queue itself. Anyone can claim the
+    /// tenant's domain in mail to one of its inbound domains.
+    pub(crate) fn has_trusted_sender(&self) -> bool {
+        let message = self.handout.message.as_ref();
+        message.is_some_and(|message| message.has_principal || message.is_report)
     }
 
     /// Returns the tenant that owns the message.

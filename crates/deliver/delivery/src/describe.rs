@@ -115,6 +115,15 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
          not respond for 20 seconds.",
     ),
     (
+        "postroad_arc_seals_total",
+        &[(
+            "outcome",
+            "`sealed`, `no_key`, `not_verified`, `chain`, `header`",
+        )],
+        "Forwarded messages of domains that add ARC seals. With any outcome but `sealed`, the \
+         message is sent without a seal and the reason is logged.",
+    ),
+    (
         "postroad_messages_converted_total",
         &[],
         "Messages converted to 7-bit encoding or shorter lines, either before signing or because a next hop required it. See docs/design/conversion.md for details.",

@@ -45,7 +45,10 @@ use tokio_util::sync::CancellationToken;
 
 pub use config::{DEFAULT_IDLE_TIMEOUT, DeliveryNodeConfig, SMTP_PORT};
 pub use connect::credentials::{CredentialsBySecretName, SmartHostCredential};
-pub use content::dkim::{Algorithm, MissingKeyPolicy, SigningKey, SigningKeys, watch_keys};
+pub use content::dkim::preview::{DeliveryPreview, QueuedMail, SigningPreview, preview_delivery};
+pub use content::dkim::{
+    Algorithm, MissingKeyPolicy, SigningKey, SigningKeys, read_keys, watch_keys,
+};
 pub use describe::{COUNTERS, describe_metrics, report_unusable_keys};
 pub use outcome::journal::{
     DiskJournalStorage, Error as JournalError, Journal, JournalStorage, RecoveredResults,

@@ -18,4 +18,4 @@ mod return_paths;
 
 pub use receive::{FeedbackDisposition, FeedbackMessage, ReceiveError};
 pub use report::REPORT_BYTES_MAX;
-pub use return_paths::{KeyLoadError, ReturnPathService};
+pub use return_paths::ReturnPathService;

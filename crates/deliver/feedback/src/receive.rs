@@ -13,7 +13,7 @@ use crate::address::{ReturnPathKey, ReturnPathPayload, address_expiry_ms};
 use crate::original::{OriginalEnvelope, RECIPIENT_EVENT_KINDS};
 use crate::record;
 use crate::report::{Report, mentioned_addresses};
-use crate::return_paths::{KeyLoadError, ReturnPathService};
+use crate::return_paths::ReturnPathService;
 
 /// Maximum lag of the history, in ms. The history is written in the background, so younger messages
 /// may be missing.
@@ -50,7 +50,7 @@ pub enum FeedbackDisposition {
 pub enum ReceiveError {
     /// The key that verifies return paths is unavailable.
     #[error(transparent)]
-    Key(#[from] KeyLoadError),
+    Key(#[from] rpc::client::KeyLoadError),
     /// The search for the original message failed.
     #[error("failed to search the message history: {0}")]
     History(CallError),

@@ -4,6 +4,8 @@
 //! signed header fields, and a cache that holds the keys from [`dns::Resolver`]. The body hash is
 //! compared here, so that the body can stream and is hashed once for both DKIM and ARC.
 
+pub mod seal;
+
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -43,6 +45,9 @@ const SIGNED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of field names in a signature's `h=` tag. `mail-auth` searches the header once
 /// for each name.
 const SIGNED_NAMES_MAX: usize = 256;
+
+/// The highest instance number of an ARC set (RFC 8617 section 4.2.1).
+const INSTANCE_MAX: u8 = 50;
 
 const SEAL_FIELD_NAME: &[u8] = b"arc-seal";
 const SIGNATURE_FIELD_NAME: &[u8] = b"arc-message-signature";
@@ -344,7 +349,10 @@ fn has_valid_tags(value: &str) -> bool {
             .is_none_or(|text| text.parse::<u64>().is_ok())
     };
     let instance = tags.get("i").and_then(|text| text.parse::<u8>().ok());
-    matches!(instance, Some(1..=50)) && tags.get("a").is_some() && is_number("l") && is_number("x")
+    matches!(instance, Some(1..=INSTANCE_MAX))
+        && tags.get("a").is_some()
+        && is_number("l")
+        && is_number("x")
 }
 
 /// Returns the name under which the library asks for a signature's key, and the validated DNS name.

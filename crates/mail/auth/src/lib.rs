@@ -1,5 +1,5 @@
 //! Authenticates inbound mail with SPF, DKIM, ARC, DMARC, reverse DNS and DNS block lists, and
-//! signs outbound mail with DKIM.
+//! signs outbound mail with DKIM and forwarded mail with ARC.
 //!
 //! A [`Verifier`] starts a [`Verification`] at MAIL. It consumes the header block and then the body
 //! in chunks, and yields [`AuthResults`], which can be formatted as an `Authentication-Results`

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use ::doctor::{CheckTarget, DkimSelector};
 use resource::{
-    Catalog, HostnameCandidates, Route, parse_domain, parse_hostname, strip_wildcard_prefix,
+    Catalog, DkimAlgorithm, HostnameCandidates, RewriteSender, Route, SealObstacle, parse_domain,
+    parse_hostname, strip_wildcard_prefix,
 };
 
 use super::Args;
@@ -83,9 +84,13 @@ pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
     let sender = catalog.declared_outbound_domain(domain);
     let inbound = catalog.inbound_settings_for(domain);
     let takes_bounces = catalog.return_path_tenant(domain).is_some();
-    // Expect MX records that point at the relay only if the domain has inbound targets. Without
-    // targets the relay itself follows the MX records, so the mail would have nowhere to go.
-    subject.inbound = inbound.map_or(takes_bounces, |inbound| !inbound.targets.is_empty());
+    let forwarding = inbound.and_then(|inbound| inbound.forwarding);
+    subject.forwards = forwarding.is_some_and(|it| it.rewrite_sender != RewriteSender::Never);
+    // Expect MX records that point at the relay only if the domain has inbound targets or forwards.
+    // Otherwise the relay itself follows the MX records, so the mail would have nowhere to go.
+    subject.inbound = inbound.map_or(takes_bounces, |inbound| {
+        !inbound.targets.is_empty() || forwarding.is_some()
+    });
     let name = |pool: Option<&str>| {
         let names = HostnameCandidates {
             pool,
@@ -99,6 +104,7 @@ pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
     subject.mx = name(catalog.edge_hostname());
     subject.indirect = match sender {
         Some(sender) => has_smart_host(catalog, sender, domain),
+        None if subject.forwards => has_smart_host(catalog, domain, domain),
         None => inbound.is_some(),
     };
     let return_path = catalog
@@ -140,7 +146,20 @@ pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Cata
             key: public.inspect_err(unread).ok(),
         });
     }
+    if let Some(obstacle) = seal_obstacle(&catalog, subject) {
+        print_warning(&format!("{domain}: {obstacle}"));
+    }
     Ok(catalog)
+}
+
+/// Returns why the domain's forwarded mail will be unsealed, given the keys that were read.
+fn seal_obstacle(catalog: &Catalog, subject: &CheckTarget) -> Option<SealObstacle> {
+    let forwarding = catalog.inbound_settings_for(&subject.domain)?.forwarding?;
+    let mut keys = subject.selectors.iter().map(|selector| &selector.key);
+    let only_ed25519 = !subject.selectors.is_empty()
+        && keys.all(|key| key.as_ref().map(|key| key.algorithm) == Some(DkimAlgorithm::Ed25519));
+    let unusable = (forwarding.seal && only_ed25519).then_some(SealObstacle::NoKey);
+    catalog.seal_obstacle(&subject.domain).or(unusable)
 }
 
 /// Returns whether mail from `domain`, covered by the RelayDomain `sender`, goes to a smart host.
@@ -152,7 +171,8 @@ fn has_smart_host(catalog: &Catalog, sender: &str, domain: &str) -> bool {
         .filter(|(of, ..)| *of == sender);
     let networks = networks.map(|(.., principal)| &*principal.tenant);
     let accounts = catalog.accounts().map(|account| &*account.tenant);
-    let mut tenants = networks.chain(accounts).chain([""]);
+    let forwarder = catalog.inbound_settings_for(domain).map(|it| &*it.tenant);
+    let mut tenants = networks.chain(accounts).chain(forwarder).chain([""]);
     tenants.any(|tenant| {
         let route = catalog.route_for_sender(UNDECLARED_DOMAIN, u64::MAX, tenant, Some(domain));
         matches!(route, Route::SmartHosts(_))
@@ -184,6 +204,39 @@ mod tests {
             };
             assert!(load_from_directory(dir.path(), &mut subject).is_ok());
             assert_eq!(subject.inbound, expected, "{inbound}");
+        }
+    }
+
+    #[test]
+    fn forwarding_domain_needs_mx_spf_and_a_key() {
+        for (inbound, forwards, obstacle) in [
+            ("{}", true, Some(SealObstacle::NoKey)),
+            (
+                "{verification: 'Off'}",
+                true,
+                Some(SealObstacle::NotVerified),
+            ),
+            (
+                "{forwarding: {rewriteSender: Never, seal: false}}",
+                false,
+                None,
+            ),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let text = format!(
+                "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
+                 spec: {{domain: shop.example, inbound: {inbound}, \
+                 aliases: {{catchAll: [ann@else.example]}}}}\n"
+            );
+            std::fs::write(dir.path().join("shop.yaml"), text).unwrap();
+            let mut subject = CheckTarget {
+                domain: "shop.example".into(),
+                ..CheckTarget::default()
+            };
+            let catalog = load_from_directory(dir.path(), &mut subject).ok().unwrap();
+            assert!(subject.inbound, "{inbound}");
+            assert_eq!((subject.forwards, subject.indirect), (forwards, !forwards));
+            assert_eq!(seal_obstacle(&catalog, &subject), obstacle, "{inbound}");
         }
     }
 }

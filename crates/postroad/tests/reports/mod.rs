@@ -5,8 +5,9 @@ use std::net::TcpStream;
 
 use crate::world::TestEnv;
 
+mod forwarding;
 mod gathered;
-mod hop;
+pub mod hop;
 mod late;
 
 use hop::{MockNextHop, MockNextHopConfig, read_crlf_line};

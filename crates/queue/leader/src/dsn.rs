@@ -56,6 +56,8 @@ impl PendingHeaderRead {
 #[derive(Clone, Debug)]
 pub(super) struct DsnRecipient {
     pub(super) address: String,
+    /// The address as the client gave it, if an alias replaced it.
+    pub(super) alias: Option<Arc<str>>,
     pub(super) result: Option<RecipientResult>,
     /// The original recipient address with its type, from ORCPT.
     pub(super) original: String,
@@ -75,6 +77,7 @@ impl DsnRecipient {
         let original = dsn.map_or("", |dsn| &dsn.original);
         DsnRecipient {
             address: recipient.address.to_string(),
+            alias: recipient.original_address.clone(),
             result: recipient.result.clone(),
             original: message::notify::decode_xtext(original),
             attempt: None,
@@ -249,6 +252,7 @@ mod tests {
     fn dsn_recipient(result: Option<RecipientResult>, attempt: Option<Timestamp>) -> DsnRecipient {
         DsnRecipient {
             address: "a@b.example".into(),
+            alias: None,
             result,
             original: String::new(),
             attempt,

@@ -2349,8 +2349,9 @@ impl Leader {
             Some(owner) => (&owner.tenant, &owner.class),
             None => (&message.tenant, &message.class),
         };
-        let near @ [sender, recipient] =
-            [domain_of(&message.return_path), domain_of(&chosen.address)];
+        // The target of an alias may be in anybody's domain.
+        let addressed = chosen.alias.as_deref().unwrap_or(&chosen.address);
+        let near @ [sender, recipient] = [domain_of(&message.return_path), domain_of(addressed)];
         // Relayed mail was accepted for the sender's domain, all other mail for the recipient's.
         let admitted = if relayed.is_none() { recipient } else { sender };
         let told = self.policy.reports.clone();

@@ -42,6 +42,9 @@ pub struct CheckTarget {
     pub ehlo: Option<String>,
     /// Whether the relay receives the domain's mail.
     pub inbound: bool,
+    /// Whether the relay forwards mail with envelope senders in the domain (SRS), so that the
+    /// domain needs an SPF record even if it has a `return_path`.
+    pub forwards: bool,
     /// The host name under which the relay receives mail.
     pub mx: Option<String>,
     /// The keys that sign the domain's mail.
@@ -77,13 +80,18 @@ impl Doctor {
         let resolver = &self.resolver;
         let address_findings = async {
             let sources = names::public_source_addresses(resolver, subject).await;
-            let spf = spf::check_spf(resolver, subject, &sources);
+            // Receivers check the domain in MAIL FROM (RFC 7208 section 2.4).
+            let is_sender = subject.return_path.is_none() || subject.forwards;
+            let senders = subject.return_path.iter();
+            let senders = senders.chain(is_sender.then_some(&subject.domain));
+            let spf = senders.map(|domain| spf::check_spf(resolver, subject, domain, &sources));
+            let spf = join_all(spf);
             let (spf, mut findings) = join(
                 spf,
                 names::check_ehlo_and_reverse_names(resolver, subject, &sources),
             )
             .await;
-            findings.push(spf);
+            findings.extend(spf);
             findings
         };
         let inbound = async {

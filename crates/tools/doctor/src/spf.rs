@@ -22,10 +22,9 @@ const DEFAULT_ALL_TERM: &str = "~all";
 pub(crate) async fn check_spf(
     resolver: &Resolver,
     subject: &CheckTarget,
+    domain: &str,
     sources: &SourceAddresses,
 ) -> Finding {
-    // Receivers check the domain in MAIL FROM (RFC 7208 section 2.4).
-    let domain = subject.return_path.as_ref().unwrap_or(&subject.domain);
     let builder = FindingBuilder(CheckKind::Spf, domain);
     let ours = match sources {
         Ok(ours) => ours,
@@ -39,7 +38,7 @@ pub(crate) async fn check_spf(
     if records.is_empty() {
         return missing_record_finding(builder, subject, ours);
     }
-    let helo = subject.ehlo.as_ref().unwrap_or(domain);
+    let helo = subject.ehlo.as_deref().unwrap_or(domain);
     let evaluate = |address: IpAddr| spf::check(resolver, address, helo, domain);
     let each = join_all(ours.iter().copied().map(evaluate));
     let (results, unauthorized) = join(each, evaluate(UNAUTHORIZED_IP)).await;

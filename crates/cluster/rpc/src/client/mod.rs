@@ -28,6 +28,7 @@ use proto::v1::{NotLeader, append_request};
 mod admin;
 mod append;
 mod batch_stream;
+mod cluster_key;
 mod config;
 mod content;
 mod control;
@@ -46,6 +47,10 @@ mod topology;
 
 pub use admin::{AdminClient, QueueSummary, SummaryCompleteness};
 pub use append::{AppendResult, message_id_for_key};
+pub use cluster_key::{
+    CLUSTER_KEY_BYTES, CLUSTER_KEY_SHARD, ClusterKey, ClusterKeyKind, KeyLoadError,
+    SRS_KEY_RECORD_NAME,
+};
 pub use config::{
     CONFIG_FEATURE_LEVEL, ConfigChangeSet, ConfigClient, ConfigStream, ConfigUpdate, ConfigView,
     DOMAIN_SUPPRESSION_SINCE, OutdatedNodeError, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutError,

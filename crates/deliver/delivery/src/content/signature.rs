@@ -14,9 +14,9 @@ use crate::content::header_edit::HeaderEdit;
 /// The result of signing a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SigningResult {
-    /// The DKIM-Signature fields to prepend, with CRLF. Empty if unsigned.
+    /// The DKIM-Signature or ARC fields to prepend, with CRLF. Empty if unsigned.
     pub(crate) fields: Bytes,
-    /// Selectors of the keys that signed.
+    /// Selectors of the keys that made DKIM signatures.
     pub(crate) selectors: Vec<String>,
     /// The form in which the message was signed and must be sent.
     pub(crate) form: MessageConversion,
@@ -27,17 +27,23 @@ pub(crate) struct SigningResult {
 /// One message's lazily computed signatures: one per header edit and set of fields that the next
 /// hop rewrites.
 #[derive(Debug, Default)]
-pub(crate) struct MessageSignatures(
-    Mutex<HashMap<HeaderEdit, SharedSignatureCache<OnceCell<SigningResult>>>>,
-);
+pub(crate) struct MessageSignatures {
+    by_edit: Mutex<HashMap<HeaderEdit, SharedSignatureCache<OnceCell<SigningResult>>>>,
+    /// The ARC seals, by forwarding domain. A message may be addressed to several.
+    seals: Mutex<HashMap<String, Arc<MessageSignatures>>>,
+}
 
 impl MessageSignatures {
+    pub(crate) fn seals_of(&self, domain: &str) -> Arc<MessageSignatures> {
+        self.seals.lock().entry(domain.into()).or_default().clone()
+    }
+
     pub(crate) fn result_cell_for(
         &self,
         edit: &HeaderEdit,
         rewritten: &RewrittenFields,
     ) -> Arc<OnceCell<SigningResult>> {
-        let mut all = self.0.lock();
+        let mut all = self.by_edit.lock();
         all.entry(edit.clone())
             .or_default()
             .entry_excluding_fields(rewritten)

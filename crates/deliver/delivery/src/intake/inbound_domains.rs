@@ -21,13 +21,15 @@ pub(crate) struct KnownInboundDomains {
 
 impl KnownInboundDomains {
     /// Remembers an item's domain if it is an inbound domain or must have been one. Unauthenticated
-    /// clients can only send to inbound domains. DSNs are excluded from that inference.
+    /// clients can only send to inbound domains. DSNs and forwarded mail are excluded from that
+    /// inference.
     pub(crate) fn remember_if_inbound(&self, work: &DeliveryItem, catalog: Option<&Catalog>) {
         let domain = work.destination();
         let is_declared =
             catalog.is_some_and(|catalog| catalog.inbound_settings_for(domain).is_some());
         let message = work.handout.message.as_ref();
-        let was_declared = message.is_some_and(|m| !m.has_principal && !m.return_path.is_empty());
+        let was_declared = message.is_some_and(|m| !m.has_principal && !m.return_path.is_empty())
+            && work.addressed_domain().is_none();
         if !is_declared && !was_declared {
             return;
         }

@@ -106,8 +106,14 @@ impl LeasedItemIntake {
             Some(RestrictedRoute::Redirected(domain)) => domain,
             Some(RestrictedRoute::Destination) | None => work.destination().to_owned(),
         };
-        if !self.configured.routes_by_sender() || !sender::has_trusted_sender(&work) {
+        if !self.configured.routes_by_sender() {
             return self.route_by_sender_domain(work, &destination, None);
+        }
+        if !work.has_trusted_sender() {
+            // Forwarded mail leaves as the forwarding domain's, whoever it claims to be from.
+            let forwarder = work.addressed_domain();
+            let forwarder = forwarder.as_ref().map(|domain| domain.as_str());
+            return self.route_by_sender_domain(work, &destination, forwarder);
         }
         // If the header must be fetched, use a separate task so that other items do not wait.
         let body_is_inline = !work.handout.body.is_empty();

@@ -6,13 +6,6 @@ use crate::attempt::DeliveryItem;
 use crate::content::body::BodyReadError;
 use crate::content::dkim;
 
-/// Returns whether the sender is an authorized client or the queue itself. Anyone can claim the
-/// tenant's domain in mail to one of its inbound domains.
-pub(crate) fn has_trusted_sender(work: &DeliveryItem) -> bool {
-    let message = work.handout.message.as_ref();
-    message.is_some_and(|message| message.has_principal || message.is_report)
-}
-
 /// Returns the author's domain or, if the header has none, the return path's, as lower-case
 /// A-labels.
 ///

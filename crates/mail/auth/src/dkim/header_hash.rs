@@ -103,7 +103,7 @@ fn canonicalize_field(field: &Field<'_>, value: &[u8], form: Canonicalization, o
 }
 
 /// Appends a field in relaxed form: unfolded, with whitespace collapsed and trimmed.
-pub(super) fn append_relaxed_field(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn append_relaxed_field(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.extend(name.iter().map(u8::to_ascii_lowercase));
     out.push(b':');
     let words = value.split(|byte| matches!(byte, b' ' | b'\t'));

@@ -11,7 +11,7 @@
 //! `tests/suite/mail_auth_gaps.rs` demonstrates the last three, and fails when one is fixed.
 
 pub(crate) mod body_hash;
-mod header_hash;
+pub(crate) mod header_hash;
 mod inspect;
 mod key;
 pub mod sign;

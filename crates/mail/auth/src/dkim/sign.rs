@@ -258,6 +258,11 @@ impl SigningKey {
         signature.write(&mut field, true);
         Ok(field)
     }
+
+    /// Returns the raw signature of canonicalized header fields.
+    pub(crate) fn sign_bytes(&self, input: &[u8]) -> Result<Vec<u8>, SignError> {
+        self.key.sign(input).map_err(SignError)
+    }
 }
 
 /// Omits the private key.

@@ -53,7 +53,7 @@ fn add_arc_set(
 }
 
 /// Adds an ARC set by `list.example`.
-fn add_list_arc_set(message: &str) -> String {
+pub fn add_list_arc_set(message: &str) -> String {
     add_arc_set(
         rsa_signing_key(),
         ("rsa", "list.example"),

@@ -9,6 +9,7 @@ mod dmarc;
 mod field;
 mod mail_auth_gaps;
 mod mail_auth_policy_gaps;
+mod seal;
 mod sign;
 mod spf;
 mod support;

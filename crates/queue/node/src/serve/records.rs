@@ -7,7 +7,7 @@ use proto::v1;
 use queue::control::raft_group_of_shard;
 use replica::state::RecordPage;
 use replica::wire::log::batch_from_request;
-use rpc::client::RECORD_GETS_MAX;
+use rpc::client::{CLUSTER_KEY_BYTES, CLUSTER_KEY_SHARD, RECORD_GETS_MAX, SRS_KEY_RECORD_NAME};
 use rpc::grpc::records_server::Records;
 use rpc::identity::request_tenant_scope;
 use rpc::{RpcPermission, require_permission};
@@ -32,7 +32,11 @@ impl Records for GrpcServices {
         request: Request<v1::WriteRecordsRequest>,
     ) -> Result<Response<v1::WriteRecordsResponse>, Status> {
         let shard = request.get_ref().shard;
-        let scope = self.authorize_records_call(&request, shard)?;
+        let scope = if creates_srs_key(request.get_ref()) {
+            self.authorize_srs_key_call(&request)?
+        } else {
+            self.authorize_records_call(&request, shard)?
+        };
         let request = request.into_inner();
         for write in &request.writes {
             check_key_length_and_scope(scope.as_deref(), &write.key)?;
@@ -68,7 +72,11 @@ impl Records for GrpcServices {
         &self,
         request: Request<v1::GetRecordsRequest>,
     ) -> Result<Response<v1::GetRecordsResponse>, Status> {
-        let scope = self.authorize_records_call(&request, request.get_ref().shard)?;
+        let scope = if reads_srs_key(request.get_ref()) {
+            self.authorize_srs_key_call(&request)?
+        } else {
+            self.authorize_records_call(&request, request.get_ref().shard)?
+        };
         let v1::GetRecordsRequest { shard, mut keys } = request.into_inner();
         if keys.len() > RECORD_GETS_MAX {
             let text = format!(
@@ -148,6 +156,16 @@ impl GrpcServices {
         Ok(request_tenant_scope(request).map(|tenant| format!("suppression/{tenant}/")))
     }
 
+    /// Like [`GrpcServices::authorize_records_call`], but also admits an edge node, which needs the
+    /// SRS key to append forwarded mail.
+    fn authorize_srs_key_call<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
+        if require_permission(request, RpcPermission::Append).is_err() {
+            return self.authorize_records_call(request, CLUSTER_KEY_SHARD);
+        }
+        self.check_running()?;
+        Ok(None)
+    }
+
     /// Sends a call to the state thread. Returns `None` if this node does not lead the shard or is
     /// stopping.
     pub(super) async fn send_records_call<T>(
@@ -192,6 +210,23 @@ impl GrpcServices {
         let text = format!("failed to read the records of shard {shard}: {cause}");
         Err(Status::internal(text))
     }
+}
+
+fn reads_srs_key(request: &v1::GetRecordsRequest) -> bool {
+    request.shard == CLUSTER_KEY_SHARD && request.keys == [SRS_KEY_RECORD_NAME]
+}
+
+/// Returns true if the request does nothing but create the SRS key. It cannot replace one.
+fn creates_srs_key(request: &v1::WriteRecordsRequest) -> bool {
+    let [write] = &request.writes[..] else {
+        return false;
+    };
+    request.shard == CLUSTER_KEY_SHARD
+        && request.events.is_empty()
+        && write.key == SRS_KEY_RECORD_NAME
+        && write.value.as_ref().map(Bytes::len) == Some(CLUSTER_KEY_BYTES)
+        && write.expected == Some(0)
+        && write.expires_ms == 0
 }
 
 /// Checks a key or a prefix against the length limit and a tenant's scope.

@@ -195,3 +195,24 @@ async fn proposing_egress_address_for_mx_host_includes_warning() {
         assert_eq!(remedy.contains("egress.hostname"), is_shared, "{remedy}");
     }
 }
+
+#[tokio::test]
+async fn a_forwarding_domain_needs_spf_beside_its_return_path_domain() {
+    let doctor = doctor::Doctor {
+        resolver: dns::Resolver::scripted(dns::ScriptedDns::new()),
+        tls: net::tls::TlsClientConfigs::new(None).unwrap(),
+        proxies: Default::default(),
+        policy_port: 0,
+    };
+    for (forwards, expected) in [(false, 1), (true, 2)] {
+        let subject = doctor::CheckTarget {
+            domain: "shop.example".into(),
+            return_path: Some("bounces.shop.example".into()),
+            forwards,
+            ..Default::default()
+        };
+        let findings = doctor.run_checks(&subject).await;
+        let spf = findings.iter().filter(|one| one.check == CheckKind::Spf);
+        assert_eq!(spf.count(), expected);
+    }
+}

@@ -30,12 +30,7 @@ pub async fn watch_keys(
     catalog: CatalogReceiver,
     stop: CancellationToken,
 ) -> watch::Receiver<Arc<SigningKeys>> {
-    let mut files = KeyFileLoader {
-        secrets,
-        last_loaded: None,
-        last_good: HashMap::new(),
-        unreadable: Vec::new(),
-    };
+    let mut files = KeyFileLoader::new(secrets);
     let (sender, receiver) = watch::channel(Arc::default());
     files = files.reload(&catalog, &sender).await;
     tokio::spawn(async move {
@@ -56,6 +51,12 @@ pub async fn watch_keys(
     receiver
 }
 
+/// Reads the keys named in the catalog once. An unusable file is logged and left out.
+pub fn read_keys(secrets: PathBuf, catalog: &Catalog) -> SigningKeys {
+    let (_, keys) = KeyFileLoader::new(secrets).read(catalog);
+    keys.unwrap_or_default()
+}
+
 struct KeyFileLoader {
     secrets: PathBuf,
     /// The DKIM config and file states at the last reload.
@@ -69,6 +70,15 @@ struct KeyFileLoader {
 }
 
 impl KeyFileLoader {
+    fn new(secrets: PathBuf) -> KeyFileLoader {
+        KeyFileLoader {
+            secrets,
+            last_loaded: None,
+            last_good: HashMap::new(),
+            unreadable: Vec::new(),
+        }
+    }
+
     async fn reload(
         self,
         catalog: &CatalogReceiver,
@@ -97,12 +107,7 @@ impl KeyFileLoader {
             }
             Err((error, secrets)) => {
                 tracing::error!(%error, "failed to reload the DKIM keys; keeping the current keys");
-                KeyFileLoader {
-                    secrets,
-                    last_loaded: None,
-                    last_good: HashMap::new(),
-                    unreadable: Vec::new(),
-                }
+                KeyFileLoader::new(secrets)
             }
         }
     }

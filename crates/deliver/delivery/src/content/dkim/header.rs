@@ -116,7 +116,8 @@ impl Header {
     }
 
     /// Returns the author domain as A-labels: the domain of all addresses in the single From field
-    /// or, if they differ, the one selected by Sender (RFC 5322 section 3.6.2).
+    /// or, if they differ, the one selected by Sender (RFC 5322 section 3.6.2). For mail on behalf
+    /// of a foreign author, it is the domain of Sender.
     pub(crate) fn author_domain(&self) -> Result<String, Reason> {
         let [field] = self.field_indexes("From")[..] else {
             return Err(Reason::NoAuthor);
@@ -127,16 +128,27 @@ impl Header {
         all.sort();
         all.dedup();
         if all.len() > 1 {
-            let senders = self.field_indexes("Sender");
-            let senders = senders.into_iter().map(|one| self.field_value_at(one));
-            let senders: Vec<_> = senders.flat_map(author::address_list_domains).collect();
-            let [Some(sender)] = &senders[..] else {
-                return Err(Reason::SeveralAuthors);
-            };
-            all.retain(|one| one == sender);
-            return all.pop().ok_or(Reason::SeveralAuthors);
+            let sender = self.sender_domain().filter(|sender| all.contains(sender));
+            return sender.ok_or(Reason::SeveralAuthors);
         }
-        all.pop().ok_or(Reason::NoAuthor)
+        let domain = all.pop().ok_or(Reason::NoAuthor)?;
+        let is_on_behalf = self.fields().any(|(name, value)| {
+            name.eq_ignore_ascii_case(author::ON_BEHALF_FIELD.as_bytes())
+                && value.trim_ascii() == domain.as_bytes()
+        });
+        if is_on_behalf {
+            return self.sender_domain().ok_or(Reason::NoAuthor);
+        }
+        Ok(domain)
+    }
+
+    /// Returns the domain of the only address in the Sender fields.
+    fn sender_domain(&self) -> Option<String> {
+        let senders = self.field_indexes("Sender");
+        let senders = senders.into_iter().map(|one| self.field_value_at(one));
+        let senders: Vec<_> = senders.flat_map(author::address_list_domains).collect();
+        let [sender] = <[Option<String>; 1]>::try_from(senders).ok()?;
+        sender
     }
 
     /// Returns each field's name and raw value, from top to bottom.
@@ -157,6 +169,9 @@ mod tests {
     fn author_domain_comes_from_from_field_or_sender() {
         let both = "From: a@shop.example, b@else.example\r\n";
         let by = |sender: &str| format!("{both}Sender: {sender}\r\n");
+        let on_behalf = |of: &str, sender: &str| {
+            format!("From: b@else.example\r\nSender: {sender}\r\nX-Postroad-On-Behalf-Of: {of}\r\n")
+        };
         let shop = || Ok("shop.example".to_owned());
         for (fields, expected) in [
             ("From: Shop, Inc. <a@shop.example>\r\n", shop()),
@@ -172,6 +187,12 @@ mod tests {
             (
                 "From: a@shop.example\r\nFrom: a@shop.example\r\n",
                 Err(Reason::NoAuthor),
+            ),
+            (&on_behalf("else.example", "c@shop.example"), shop()),
+            (&on_behalf("else.example", "nobody"), Err(Reason::NoAuthor)),
+            (
+                &on_behalf("third.example", "c@shop.example"),
+                Ok("else.example".to_owned()),
             ),
             ("From: nobody\r\n", Err(Reason::NoAuthor)),
             (

@@ -8,12 +8,14 @@
 //! `d=` is the From domain, provided that the message's tenant owned it when the message was
 //! accepted. A message is signed once for all items that this node has leased ([`SignatureCache`]);
 //! another node or a later attempt signs again. A submission that is sent unsigned is counted and
-//! logged with the reason.
+//! logged with the reason. Forwarded mail gets an ARC seal instead (`seal.rs`).
 
 mod files;
 mod header;
 mod keys;
+pub(crate) mod preview;
 mod reader;
+mod seal;
 mod sign;
 mod unsigned;
 
@@ -37,7 +39,7 @@ use crate::content::form::MessageConversion;
 use crate::content::header_edit::HeaderEdit;
 use crate::content::signature::{MessageSignatures, SigningResult};
 use crate::live_config::LiveConfig;
-pub use files::watch_keys;
+pub use files::{read_keys, watch_keys};
 use header::Header;
 use reader::MessageReader;
 use unsigned::Reason;
@@ -89,8 +91,9 @@ impl SignatureCache {
         fresh
     }
 
-    /// Returns the DKIM signatures for an item's message, computing them if needed. They cover the
-    /// header after `edit` is applied, except the fields that the next hop rewrites (`rewritten`).
+    /// Returns the DKIM signatures or the ARC seal for an item's message, computing them if needed.
+    /// They cover the header after `edit` is applied, except the fields that the next hop rewrites
+    /// (`rewritten`).
     ///
     /// # Errors
     /// The body is currently unreadable.
@@ -103,6 +106,23 @@ impl SignatureCache {
         rewritten: &RewrittenFields,
     ) -> Result<SigningResult, BodyReadError> {
         let keys = self.keys.borrow().clone();
+        if !work.has_trusted_sender()
+            && let Some(catalog) = { configured.catalog.borrow().clone() }
+            && let Some(domain) = seal::sealing_domain(&catalog, work)
+        {
+            let sealer = seal::Sealer {
+                queue,
+                catalog: &catalog,
+                keys: &keys,
+                work,
+                domain: &domain,
+            };
+            let seals = work.signature.seals_of(&domain);
+            let seal = seals.result_cell_for(edit, rewritten);
+            // Box the future, so that it does not increase the size of every connection task.
+            let made = seal.get_or_try_init(|| Box::pin(sealer.seal(edit, rewritten)));
+            return made.await.cloned();
+        }
         if keys.is_empty() {
             return Ok(SigningResult::default());
         }
@@ -194,13 +214,7 @@ async fn sign_message(
     if keys.signing.is_empty() {
         return Ok(handle_missing_key(work, &domain, keys));
     }
-    let whole = match message
-        .hash_body_unless_conversion_needed(queue, work)
-        .await?
-    {
-        None => MessageReader::read_and_hash_converted(queue, work).await?,
-        whole => whole,
-    };
+    let whole = message.read_and_hash_for_signing(queue, work).await?;
     let signed = whole.and_then(|whole| {
         let header = whole.header.with_edit(edit)?;
         let fields =

@@ -57,8 +57,20 @@ impl MessageReader {
         Ok(None)
     }
 
+    /// Reads and hashes the rest of the message, in the form in which it will be signed and sent.
+    pub(super) async fn read_and_hash_for_signing(
+        self,
+        queue: &QueueClient,
+        work: &DeliveryItem,
+    ) -> Result<Option<HashedMessage>, BodyReadError> {
+        match self.hash_body_unless_conversion_needed(queue, work).await? {
+            None => MessageReader::read_and_hash_converted(queue, work).await,
+            whole => Ok(whole),
+        }
+    }
+
     /// Reads the message in a form that every next hop accepts, converting it if allowed.
-    pub(super) async fn read_and_hash_converted(
+    async fn read_and_hash_converted(
         queue: &QueueClient,
         work: &DeliveryItem,
     ) -> Result<Option<HashedMessage>, BodyReadError> {
@@ -74,7 +86,7 @@ impl MessageReader {
 
     /// Reads and hashes the body. Stops and returns `None` if the message needs conversion first.
     /// Already signed messages are never converted.
-    pub(super) async fn hash_body_unless_conversion_needed(
+    async fn hash_body_unless_conversion_needed(
         self,
         queue: &QueueClient,
         work: &DeliveryItem,

@@ -1,0 +1,111 @@
+//! Loads a secret key that all nodes of a cluster share.
+//!
+//! The key is a record in the queue, created by the first node that needs it. Nodes without sealing
+//! keys can therefore use it, and rotating sealing keys or certificates does not change it.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use proto::v1;
+use tokio::sync::{Mutex, OnceCell};
+
+use super::{CallError, QueueClient};
+
+/// The shard that stores the keys. Shard 0 always exists.
+pub const CLUSTER_KEY_SHARD: u32 = 0;
+/// Length of a key in bytes: the output size of the HMAC-SHA256 that uses it.
+pub const CLUSTER_KEY_BYTES: usize = 32;
+/// Name of the record with the key for SRS addresses. It is the only record that every edge node
+/// may read and create.
+pub const SRS_KEY_RECORD_NAME: &str = "srs/-/key";
+/// How long mail waits for a key to load, with its SMTP connection open.
+const KEY_LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a cluster key cannot be loaded.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum KeyLoadError {
+    /// Reading or creating the key's record failed.
+    #[error("failed to load the {0}: {1}")]
+    Call(&'static str, CallError),
+    /// The shard that stores the key did not answer in time.
+    #[error("failed to load the {0}: queue shard {CLUSTER_KEY_SHARD} did not respond in time")]
+    Timeout(&'static str),
+}
+
+/// Describes one cluster key.
+pub trait ClusterKeyKind: Sized {
+    /// Name of the record that stores the key. No tenant may read it.
+    const RECORD_NAME: &'static str;
+    /// What errors call the key.
+    const DESCRIPTION: &'static str;
+    /// What happens to mail while the key is unavailable, for the log.
+    const CONSEQUENCE: &'static str;
+    /// How long after a failure to try again. Callers get the same error at once in the meantime.
+    const RETRY_DELAY: Duration;
+
+    /// Builds the key from the stored secret.
+    fn from_secret(secret: &[u8]) -> Self;
+}
+
+/// A cluster key that is loaded on first use.
+pub struct ClusterKey<K> {
+    key: OnceCell<K>,
+    /// Time and cause of the last failure to load the key. The lock is held while loading.
+    failure: Mutex<Option<(Instant, KeyLoadError)>>,
+}
+
+impl<K> Default for ClusterKey<K> {
+    fn default() -> ClusterKey<K> {
+        ClusterKey {
+            key: OnceCell::new(),
+            failure: Mutex::default(),
+        }
+    }
+}
+
+impl<K: ClusterKeyKind> ClusterKey<K> {
+    /// Returns the key, loading or creating it if needed. A failure is logged.
+    pub async fn get(&self, queue: &QueueClient) -> Result<&K, KeyLoadError> {
+        if let Some(key) = self.key.get() {
+            return Ok(key);
+        }
+        let mut failure = self.failure.lock().await;
+        if let Some((at, error)) = &*failure
+            && at.elapsed() < K::RETRY_DELAY
+        {
+            return Err(error.clone());
+        }
+        // Box the future, so that it does not increase the size of every connection task.
+        let loading = Box::pin(self.key.get_or_try_init(|| load_or_create_key(queue)));
+        let error = match tokio::time::timeout(KEY_LOAD_TIMEOUT, loading).await {
+            Ok(Ok(key)) => return Ok(key),
+            Ok(Err(error)) => KeyLoadError::Call(K::DESCRIPTION, error),
+            Err(_) => KeyLoadError::Timeout(K::DESCRIPTION),
+        };
+        tracing::warn!("{error}; {}", K::CONSEQUENCE);
+        *failure = Some((Instant::now(), error.clone()));
+        Err(error)
+    }
+}
+
+/// Reads the key, creating it if missing. If nodes race, one write wins and all read that key.
+async fn load_or_create_key<K: ClusterKeyKind>(queue: &QueueClient) -> Result<K, CallError> {
+    let records = queue.records_client();
+    loop {
+        let key = Bytes::from_static(K::RECORD_NAME.as_bytes());
+        let mut found = records.get(CLUSTER_KEY_SHARD, vec![key.clone()]).await?;
+        if let Some(record) = found.pop().flatten() {
+            return Ok(K::from_secret(&record.value));
+        }
+        let secret: [u8; CLUSTER_KEY_BYTES] = rand::random();
+        let write = v1::RecordWrite {
+            key,
+            value: Some(Bytes::copy_from_slice(&secret)),
+            expected: Some(0),
+            expires_ms: 0,
+        };
+        records
+            .write(CLUSTER_KEY_SHARD, vec![write], Vec::new())
+            .await?;
+    }
+}
