@@ -63,7 +63,9 @@ fn parse(request: &Request<Bytes>) -> Result<(), ApiError> {
             Ok(())
         }
         Route::SendRaw => {
-            Outgoing::from_raw(body.clone(), RawEnvelope::from_request(uri, headers)?).map(drop)
+            let domain = |_: Option<&message::Mailbox>| Some(message::Domain::localhost());
+            let envelope = RawEnvelope::from_request(uri, headers, &domain)?;
+            Outgoing::from_raw_with_default_domain(body.clone(), envelope, &domain).map(drop)
         }
         Route::GetMessage | Route::CancelMessage => native::message_id(uri).map(drop),
         Route::ListSuppressions => SuppressionQuery::from_uri(uri).map(drop),

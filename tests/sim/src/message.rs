@@ -9,7 +9,7 @@ use edge::append_core::{
 };
 use message::trace::{ReceivedField, ReceivedProtocol};
 use message::{DsnNotifyFlags, Envelope, Mailbox, RecipientDsnParams, ReversePath};
-use policy::RecipientAdmission;
+use policy::{QueuedRecipient, RecipientAdmission};
 use proto::v1::append_request::What;
 use queue::{DeliveryVerdict, RecipientResult};
 
@@ -128,12 +128,17 @@ impl GeneratedMessage {
         if !self.pieces.is_empty() {
             return self.outgoing.chunk_request(place, piece);
         }
-        let (envelope, admissions) = (&self.envelope, &self.admissions);
+        let envelope = &self.envelope;
+        let recipients = envelope.recipients.iter().zip(&self.admissions).enumerate();
+        let recipients = recipients.map(|(number, (to, admission))| {
+            let dsn = envelope.recipient_dsn.get(&number).cloned();
+            QueuedRecipient::new(to.clone(), admission.clone(), dsn.unwrap_or_default())
+        });
         let mut facts = build_message_metadata(
             place.id,
             envelope,
             RequiredExtensions::default(),
-            admissions,
+            &recipients.collect::<Vec<_>>(),
             self.trace,
         );
         facts.header_size = (self.outgoing.trace_bytes() + self.header_bytes) as u32;

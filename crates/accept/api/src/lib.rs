@@ -35,4 +35,4 @@ pub use dispatch::{
     Accepted, Dialect, Route, SendEndpoint, SendMode, SendRequest, idempotency_key, route,
 };
 pub use error::{ApiError, ErrorKind};
-pub use outgoing::{Outgoing, RawEnvelope, Recipient};
+pub use outgoing::{DefaultDomain, Outgoing, RawEnvelope, Recipient};

@@ -4,11 +4,12 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use memchr::memmem;
-use message::Mailbox;
 use message::author::parse_address_list;
 use message::header::{HeaderScanner, split_fields};
 use message::labels::Labels;
 use message::limits::HEADER_BYTES_MAX;
+use message::mime::address_spans;
+use message::{Domain, Mailbox};
 
 use crate::address::Address;
 use crate::error::{ApiError, ErrorKind};
@@ -45,6 +46,10 @@ pub struct Recipient {
     pub field: String,
 }
 
+/// Returns the client's domain for an address without one. The argument is the envelope sender, if
+/// it is known yet.
+pub type DefaultDomain<'a> = &'a (dyn Fn(Option<&Mailbox>) -> Option<Domain> + Sync);
+
 /// The envelope that a request gives for a raw message.
 #[derive(Clone, Debug, Default)]
 pub struct RawEnvelope {
@@ -78,6 +83,18 @@ impl Outgoing {
     /// Fails if the content is empty, or if neither the envelope nor the header has a sender and a
     /// recipient.
     pub fn from_raw(content: Bytes, envelope: RawEnvelope) -> Result<Outgoing, ApiError> {
+        Outgoing::from_raw_with_default_domain(content, envelope, &|_| None)
+    }
+
+    /// Like [`Outgoing::from_raw`], but the header's addresses may lack a domain.
+    ///
+    /// # Errors
+    /// As for [`Outgoing::from_raw`].
+    pub fn from_raw_with_default_domain(
+        content: Bytes,
+        envelope: RawEnvelope,
+        default_domain: DefaultDomain<'_>,
+    ) -> Result<Outgoing, ApiError> {
         let field = envelope.content_field.as_str();
         if content.is_empty() {
             return Err(ApiError::invalid("the message is empty").at(field));
@@ -94,7 +111,8 @@ impl Outgoing {
             None => {
                 let mut authors = addresses("Sender")?.into_iter().chain(addresses("From")?);
                 let missing = "the message has no From header with an address; add one";
-                let author = authors.next();
+                let completed = || completed_addresses(header, "From", || default_domain(None));
+                let author = authors.next().or_else(|| completed().into_iter().next());
                 let author = author.ok_or_else(|| ApiError::invalid(missing).at(field))?;
                 (author, field.to_owned())
             }
@@ -103,10 +121,17 @@ impl Outgoing {
         let mut recipients: Vec<Recipient> = given.map(Recipient::from).collect();
         if recipients.is_empty() {
             for name in ["To", "Cc", "Bcc"] {
-                recipients.extend(addresses(name)?.into_iter().map(|mailbox| Recipient {
-                    mailbox,
-                    field: field.to_owned(),
-                }));
+                let domain = || default_domain(Some(&return_path));
+                let completed = completed_addresses(header, name, domain);
+                recipients.extend(
+                    addresses(name)?
+                        .into_iter()
+                        .chain(completed)
+                        .map(|mailbox| Recipient {
+                            mailbox,
+                            field: field.to_owned(),
+                        }),
+                );
             }
         }
         Ok(Outgoing {
@@ -158,6 +183,31 @@ fn header_addresses(header: &[u8], name: &str) -> Result<Vec<Mailbox>, ApiError>
     let addresses = fields.flat_map(|field| parse_address_list(field.value));
     let addresses: Option<Vec<Mailbox>> = addresses.collect();
     addresses.ok_or_else(|| ApiError::invalid(format!("the {name} header has an invalid address")))
+}
+
+/// Returns the addresses without a domain in all fields with the given name, in the default domain.
+fn completed_addresses(
+    header: &[u8],
+    name: &str,
+    default_domain: impl FnOnce() -> Option<Domain>,
+) -> Vec<Mailbox> {
+    let fields = split_fields(header).filter(|field| field.has_name(name.as_bytes()));
+    let local_parts = fields.flat_map(|field| {
+        address_spans(field.value).filter_map(move |span| {
+            let text = str::from_utf8(&field.value[span.range]).ok()?;
+            // In `Doe, John <j@x.example>`, the first word is part of a name. A login name is in
+            // lower case, and `undisclosed-recipients` is a group name that lacks its colon.
+            let is_login = span.is_bracketed || !text.contains(char::is_uppercase);
+            let is_other = text.contains(['@', '"', '?']) || text.starts_with("undisclosed");
+            (is_login && !is_other).then_some(text)
+        })
+    });
+    let mut local_parts = local_parts.peekable();
+    let Some(domain) = local_parts.peek().and_then(|_| default_domain()) else {
+        return Vec::new();
+    };
+    let complete = |local| Mailbox::parse(&format!("{local}@{domain}"), false).ok();
+    local_parts.filter_map(complete).collect()
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use message::trace::{ReceivedField, ReceivedProtocol};
-use message::{DsnNotifyFlags, Envelope, Reply, Ulid};
-use policy::RecipientAdmission;
+use message::{DsnNotifyFlags, Envelope, Reply, ReversePath, Ulid};
+use policy::{QueuedRecipient, QueuedRecipients};
 use proto::v1::MessageFacts;
 use rpc::client::{AppendResult, QueueClient, message_id_for_key};
 use smtp::server::CommitRequest;
@@ -82,9 +82,12 @@ pub(crate) struct ClientInfo {
 /// A message that is being received and streamed to the queue.
 pub(crate) struct IncomingMessage {
     pub(crate) appender: QueueAppender,
+    /// The envelope as the client gave it. The queued recipients are known only at the append.
     envelope: Arc<Envelope>,
-    /// The policy decision under which each recipient was accepted.
-    admissions: Vec<RecipientAdmission>,
+    /// The sender before it was rewritten, and the tenant that may see it if a submitter gave it.
+    pub(crate) original_sender: Option<Box<(ReversePath, Option<Arc<str>>)>>,
+    suppresses_dsns: bool,
+    hold_reason: Option<Arc<str>>,
     client: ClientInfo,
     arrived_ms: u64,
     /// Maximum size of the client's content in bytes.
@@ -145,7 +148,6 @@ impl QueueAppender {
     pub fn begin_message(
         self,
         envelope: Arc<Envelope>,
-        admissions: Vec<RecipientAdmission>,
         client: ClientInfo,
         bytes_max: u64,
     ) -> IncomingMessage {
@@ -174,7 +176,9 @@ impl QueueAppender {
         let stored_bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
         IncomingMessage {
             envelope,
-            admissions,
+            original_sender: None,
+            suppresses_dsns: false,
+            hold_reason: None,
             client,
             arrived_ms,
             message_bytes_max: bytes_max,
@@ -244,17 +248,15 @@ impl IncomingMessage {
             .prepend_header_fields(fields, &mut self.buffer);
     }
 
+    /// Leaves the client out of the relay's Received field. See [`OutgoingMessage::hide_client`].
+    pub fn hide_client(&mut self) -> bool {
+        self.outgoing.hide_client(&mut self.buffer)
+    }
+
     /// Disables DSNs from this relay and from DSN-aware next hops, because the sender is probably
     /// forged (RFC 3461 section 4.1). The return path stays visible to the recipient.
     pub fn suppress_dsns(&mut self) {
-        if !self.supports_split_messages() {
-            return;
-        }
-        let envelope = Arc::make_mut(&mut self.envelope);
-        for number in 0..envelope.recipients.len() {
-            envelope.recipient_dsn.entry(number).or_default().notify =
-                Some(DsnNotifyFlags::default());
-        }
+        self.suppresses_dsns = self.supports_split_messages();
     }
 
     /// Returns whether the message has already failed and will be rejected.
@@ -267,29 +269,23 @@ impl IncomingMessage {
         self.failed.take()
     }
 
-    /// Returns the name with which the client greeted.
-    pub fn helo(&self) -> &str {
-        &self.client.helo
-    }
-
-    /// Returns the envelope that will be sent to the queue.
+    /// Returns the envelope as the client gave it.
     pub fn envelope(&self) -> &Envelope {
         &self.envelope
     }
 
-    /// Replaces the policy decisions under which the recipients were accepted, one for each
-    /// recipient.
-    pub fn set_admissions(&mut self, admissions: Vec<RecipientAdmission>) {
-        self.admissions = admissions;
+    /// Sets the sender that is queued. Returns the previous one if it differs.
+    pub fn replace_sender(&mut self, sender: &ReversePath) -> Option<ReversePath> {
+        (self.envelope.return_path != *sender).then(|| {
+            let envelope = Arc::make_mut(&mut self.envelope);
+            std::mem::replace(&mut envelope.return_path, sender.clone())
+        })
     }
 
     /// Marks the message to be queued on hold for all recipients. Requires
     /// [`IncomingMessage::supports_split_messages`].
     pub fn mark_for_hold(&mut self, reason: &str) {
-        let reason: Arc<str> = reason.into();
-        for admission in &mut self.admissions {
-            admission.hold = Some(reason.clone());
-        }
+        self.hold_reason = Some(reason.into());
     }
 
     /// Returns when to flush a partial chunk to the queue, or to recheck content that is held in
@@ -319,8 +315,13 @@ impl IncomingMessage {
         }
     }
 
-    /// Appends the message with `priority` after the final dot, and returns the outcome.
-    pub async fn finish_append(mut self, commit: &CommitRequest, priority: i8) -> AppendOutcome {
+    /// Appends the message for `recipients` after the final dot, and returns the outcome.
+    pub async fn finish_append(
+        mut self,
+        commit: &CommitRequest,
+        recipients: &mut QueuedRecipients,
+        priority: i8,
+    ) -> AppendOutcome {
         if !self.outgoing.fits_single_request(self.buffer.len()) {
             if !self.buffer.is_empty() {
                 self.send_chunk().await;
@@ -333,7 +334,15 @@ impl IncomingMessage {
         let Some(placement) = self.assign_id_and_shard(true).await else {
             return AppendOutcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
-        let facts = self.build_message_facts(placement.id, commit, priority);
+        for recipient in recipients.iter_mut() {
+            if self.suppresses_dsns {
+                recipient.dsn.notify = Some(DsnNotifyFlags::default());
+            }
+            if self.hold_reason.is_some() {
+                recipient.admission.hold = self.hold_reason.clone();
+            }
+        }
+        let facts = self.build_message_facts(placement.id, commit, recipients, priority);
         let content = std::mem::take(&mut self.buffer).freeze();
         let append = self.outgoing.final_request(facts, content);
         let (queue, timeout) = (&self.appender.queue, self.appender.queue_timeout);
@@ -448,12 +457,23 @@ impl IncomingMessage {
         Some(placement)
     }
 
-    fn build_message_facts(&self, id: Ulid, commit: &CommitRequest, priority: i8) -> MessageFacts {
+    fn build_message_facts(
+        &self,
+        id: Ulid,
+        commit: &CommitRequest,
+        recipients: &[QueuedRecipient],
+        priority: i8,
+    ) -> MessageFacts {
         let header = &commit.header;
         let needs = RequiredExtensions::from_commit(commit, self.outgoing.trace_is_ascii());
-        let (envelope, admissions) = (&self.envelope, &self.admissions);
+        let envelope = &self.envelope;
         let mut facts =
-            append_request::build_message_metadata(id, envelope, needs, admissions, rand::random());
+            append_request::build_message_metadata(id, envelope, needs, recipients, rand::random());
+        if let Some((sender, tenant)) = self.original_sender.as_deref() {
+            facts.original_sender = sender.mailbox().map_or_else(|| "<>".into(), String::from);
+            let tenant = tenant.as_deref().filter(|tenant| **tenant != *facts.tenant);
+            facts.submitter_tenant = tenant.unwrap_or_default().into();
+        }
         facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;
         facts.arrived_ms = self.arrived_ms;
         facts.priority = priority.into();

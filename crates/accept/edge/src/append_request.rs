@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use message::header::HeaderSummary;
 use message::labels::Labels;
-use message::{Envelope, Mailbox, RecipientDsnParams, ReversePath, Ulid};
-use policy::RecipientAdmission;
+use message::{Destination, Envelope, Mailbox, ReversePath, Ulid};
+use policy::{QueuedRecipient, RecipientAdmission};
 use proto::limits::SUBJECT_BYTES_MAX;
 use proto::v1::{
     Idempotency, ItemFacts, MessageFacts, MetadataEntry, Origin, Owner, RecipientFacts,
@@ -30,6 +30,9 @@ const METADATA_BYTES_FIXED: usize = 8 << 10;
 const LABEL_BYTES_FIXED: usize = 4 << 10;
 /// Encoding overhead in bytes per recipient or item: two tags with lengths of up to three bytes.
 const PROTOBUF_FIELD_OVERHEAD_BYTES: usize = 8;
+/// Bytes reserved for the return path of a forwarded item, which is computed only after the
+/// filters. It holds the SRS form of a typical sender.
+const FORWARDED_RETURN_PATH_BYTES: usize = 96;
 
 /// Maximum length in bytes of a hold reason that the queue accepts.
 const HOLD_REASON_BYTES_MAX: usize = 200;
@@ -48,23 +51,39 @@ pub(crate) struct RecipientMetadataBudget {
 }
 
 impl RecipientMetadataBudget {
-    /// Reserves space for a recipient, or returns false if it does not fit. Counts each recipient
-    /// as a separate queue item, so the estimate is never too small.
-    pub fn try_reserve(
-        &mut self,
-        recipient: &Mailbox,
-        admission: &RecipientAdmission,
-        dsn: &RecipientDsnParams,
-    ) -> bool {
-        let address = recipient.byte_len();
-        let principal = admission.principal.as_ref().map_or(0, |name| name.len());
-        let owner = admission.tenant.len() + admission.class.len() + principal;
-        let hold = admission.hold.as_ref().map_or(0, |reason| reason.len());
-        let size =
-            2 * address + owner + hold + dsn.original.len() + 8 * PROTOBUF_FIELD_OVERHEAD_BYTES;
+    /// Reserves space for recipients, or returns false if they do not all fit. Assumes that they
+    /// share no queue item with earlier ones, so the estimate is never too small.
+    pub fn try_reserve(&mut self, recipients: &[&QueuedRecipient]) -> bool {
+        let mut item_sizes: HashMap<ItemKey<'_>, usize> = HashMap::new();
+        let mut size = 0;
+        for recipient in recipients {
+            size += estimate_recipient_bytes(recipient);
+            let starts_item = recipients.len() == 1 || {
+                let count = item_sizes.entry(ItemKey::new(recipient)).or_default();
+                *count += 1;
+                *count % ITEM_RECIPIENTS_MAX == 1
+            };
+            if starts_item {
+                size += estimate_item_bytes(recipient);
+            }
+        }
         let fits = size <= self.free_bytes();
         if fits {
             self.recipient_bytes += size;
+        }
+        fits
+    }
+
+    /// Reserves space for `recipients` in place of all earlier ones. If they do not fit, returns
+    /// false and changes nothing.
+    pub fn try_replace(&mut self, recipients: &[QueuedRecipient]) -> bool {
+        let mut budget = RecipientMetadataBudget {
+            recipient_bytes: 0,
+            ..*self
+        };
+        let fits = budget.try_reserve(&recipients.iter().collect::<Vec<_>>());
+        if fits {
+            *self = budget;
         }
         fits
     }
@@ -81,11 +100,6 @@ impl RecipientMetadataBudget {
         fits
     }
 
-    /// Frees the space of all recipients, so that they can be reserved again.
-    pub fn release_recipients(&mut self) {
-        self.recipient_bytes = 0;
-    }
-
     fn free_bytes(&self) -> usize {
         METADATA_BYTES_MAX - METADATA_BYTES_FIXED - self.recipient_bytes - self.label_bytes
     }
@@ -95,6 +109,47 @@ impl RecipientMetadataBudget {
         let max_len = (self.free_bytes() / recipients.max(1))
             .clamp(HOLD_REASON_BYTES_MIN, HOLD_REASON_BYTES_MAX);
         &reason[..reason.floor_char_boundary(max_len)]
+    }
+}
+
+fn estimate_recipient_bytes(recipient: &QueuedRecipient) -> usize {
+    let original = recipient.original.as_ref().map_or(0, Mailbox::byte_len);
+    let addresses = recipient.mailbox.byte_len() + original + recipient.dsn.original.len();
+    addresses + 3 * PROTOBUF_FIELD_OVERHEAD_BYTES
+}
+
+/// Returns the bytes that the item of `recipient` takes without its recipients.
+fn estimate_item_bytes(recipient: &QueuedRecipient) -> usize {
+    let admission = &recipient.admission;
+    let principal = admission.principal.as_ref().map_or(0, |name| name.len());
+    let owner = admission.tenant.len() + admission.class.len() + principal;
+    let hold = admission.hold.as_ref().map_or(0, |reason| reason.len());
+    let return_path = match &recipient.return_path {
+        Some(path) => path.mailbox().map_or(0, Mailbox::byte_len),
+        None if recipient.forwarded_by.is_some() => FORWARDED_RETURN_PATH_BYTES,
+        None => 0,
+    };
+    recipient.mailbox.byte_len() + owner + hold + return_path + 5 * PROTOBUF_FIELD_OVERHEAD_BYTES
+}
+
+/// What the recipients of one queue item have in common.
+#[derive(PartialEq, Eq, Hash)]
+struct ItemKey<'a> {
+    destination: Destination,
+    admission: &'a RecipientAdmission,
+    return_path: Option<&'a ReversePath>,
+    /// The domain that forwards the item, and seals it.
+    original_domain: Option<Destination>,
+}
+
+impl<'a> ItemKey<'a> {
+    fn new(recipient: &'a QueuedRecipient) -> ItemKey<'a> {
+        ItemKey {
+            destination: recipient.mailbox.destination(),
+            admission: &recipient.admission,
+            return_path: recipient.return_path.as_ref(),
+            original_domain: recipient.original.as_ref().map(Mailbox::destination),
+        }
     }
 }
 
@@ -182,16 +237,17 @@ impl RequiredExtensions {
 }
 
 /// Builds the metadata that the queue stores for a message, except for body size and digest.
-/// `admissions` has the policy decision (tenant, class, hold) for each recipient; the first also
-/// applies to the message as a whole. `trace` is random data for a new trace id.
+/// `recipients` replaces those of `envelope`; the tenant and class of the first also apply to the
+/// message as a whole. `trace` is random data for a new trace id.
 pub fn build_message_metadata(
     id: Ulid,
     envelope: &Envelope,
     needs: RequiredExtensions,
-    admissions: &[RecipientAdmission],
+    recipients: &[QueuedRecipient],
     trace: [u64; 3],
 ) -> MessageFacts {
-    let admission = admissions.first().cloned().unwrap_or_default();
+    let admission = recipients.first().map(|first| first.admission.clone());
+    let admission = admission.unwrap_or_default();
     MessageFacts {
         message: proto::ulid_bytes(id),
         tenant: admission.tenant.as_ref().into(),
@@ -200,7 +256,7 @@ pub fn build_message_metadata(
             ReversePath::Null => String::new(),
             ReversePath::Mailbox(mailbox) => String::from(mailbox),
         },
-        items: group_recipients_into_items(envelope, admissions),
+        items: group_recipients_into_items(recipients),
         eight_bit: needs.eight_bit,
         smtputf8: needs.smtputf8,
         origin: Some(Origin {
@@ -233,42 +289,34 @@ pub(crate) fn origin_with_client_details(
     }
 }
 
-/// Groups recipients into queue items, one per destination and policy decision (tenant, class,
-/// principal and hold). Items are in order of first appearance and have at most 100 recipients
-/// each.
-fn group_recipients_into_items(
-    envelope: &Envelope,
-    admissions: &[RecipientAdmission],
-) -> Vec<ItemFacts> {
+/// Groups recipients into queue items, one per [`ItemKey`]. Items are in order of first appearance
+/// and have at most 100 recipients each.
+fn group_recipients_into_items(recipients: &[QueuedRecipient]) -> Vec<ItemFacts> {
     let mut items: Vec<ItemFacts> = Vec::new();
-    let mut open: HashMap<(message::Destination, Option<&RecipientAdmission>), usize> =
-        HashMap::new();
-    for (number, recipient) in envelope.recipients.iter().enumerate() {
-        let destination = recipient.destination();
-        let own = admissions.get(number).filter(|own| **own != admissions[0]);
+    let mut open: HashMap<ItemKey<'_>, usize> = HashMap::new();
+    for recipient in recipients {
+        let original = recipient.original.as_ref();
         let fact = RecipientFacts {
-            address: String::from(recipient),
-            dsn: envelope.recipient_dsn.get(&number).map(Into::into),
-            original_address: String::new(),
+            address: String::from(&recipient.mailbox),
+            dsn: (!recipient.dsn.is_empty()).then(|| (&recipient.dsn).into()),
+            original_address: original.map(String::from).unwrap_or_default(),
         };
-        let place = (destination, own);
-        let hold = admissions.get(number).and_then(|own| own.hold.as_deref());
-        let hold = hold.unwrap_or_default();
-        match open.get(&place) {
+        let (key, first) = (ItemKey::new(recipient), &recipients[0].admission);
+        match open.get(&key) {
             Some(&n) if items[n].recipients.len() < ITEM_RECIPIENTS_MAX => {
                 items[n].recipients.push(fact)
             }
             _ => {
                 items.push(ItemFacts {
-                    destination: place.0.as_str().into(),
+                    destination: key.destination.as_str().into(),
                     recipients: vec![fact],
-                    owner: own
-                        .map(owner_from_admission)
-                        .filter(|own| *own != owner_from_admission(&admissions[0])),
-                    hold: hold.into(),
-                    return_path: None,
+                    owner: (key.admission != first)
+                        .then(|| owner_from_admission(key.admission))
+                        .filter(|own| *own != owner_from_admission(first)),
+                    hold: key.admission.hold.as_deref().unwrap_or_default().into(),
+                    return_path: key.return_path.map(ToString::to_string),
                 });
-                open.insert(place, items.len() - 1);
+                open.insert(key, items.len() - 1);
             }
         }
     }
@@ -291,13 +339,17 @@ fn format_traceparent([high, low, span]: [u64; 3]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use message::RecipientDsnParams;
+
     use super::*;
 
-    fn parse_mailboxes(addresses: impl IntoIterator<Item = String>) -> Vec<Mailbox> {
-        addresses
-            .into_iter()
-            .map(|text| Mailbox::parse(&text, false).unwrap())
-            .collect()
+    fn recipient(address: &str, tenant: &str) -> QueuedRecipient {
+        let admission = RecipientAdmission {
+            tenant: tenant.into(),
+            ..RecipientAdmission::default()
+        };
+        let mailbox = Mailbox::parse(address, false).unwrap();
+        QueuedRecipient::new(mailbox, admission, RecipientDsnParams::default())
     }
 
     #[test]
@@ -337,10 +389,8 @@ mod tests {
     fn recipients_are_grouped_by_destination_in_items_of_100() {
         let addresses =
             (0..150).flat_map(|n| [format!("u{n}@a.example"), format!("u{n}@[192.0.2.1]")]);
-        let mut envelope = Envelope::new(ReversePath::Null);
-        envelope.recipients = parse_mailboxes(addresses);
-        let admissions = vec![admission_for_tenant("a"); envelope.recipients.len()];
-        let items = group_recipients_into_items(&envelope, &admissions);
+        let recipients: Vec<_> = addresses.map(|to| recipient(&to, "a")).collect();
+        let items = group_recipients_into_items(&recipients);
         let shape: Vec<(&str, usize)> = items
             .iter()
             .map(|i| (i.destination.as_str(), i.recipients.len()))
@@ -358,22 +408,36 @@ mod tests {
         assert!(items.iter().all(|item| item.owner.is_none()));
     }
 
-    fn admission_for_tenant(tenant: &str) -> RecipientAdmission {
-        RecipientAdmission {
-            tenant: tenant.into(),
-            class: "c".into(),
-            principal: None,
-            hold: None,
-        }
+    #[test]
+    fn items_are_split_by_return_path_and_original_domain() {
+        let forwarded = |to: &str, original: &str, sender: &str| QueuedRecipient {
+            original: Mailbox::parse(original, false).ok(),
+            return_path: ReversePath::parse(sender, false).ok(),
+            ..recipient(to, "a")
+        };
+        let items = group_recipients_into_items(&[
+            forwarded("a@x.example", "one@a.example", "s@a.example"),
+            forwarded("b@x.example", "two@a.example", "s@a.example"),
+            forwarded("c@x.example", "one@b.example", "s@a.example"),
+            forwarded("d@x.example", "one@a.example", ""),
+            recipient("e@x.example", "a"),
+        ]);
+        let found = items.iter();
+        let found = found.map(|item| (item.recipients.len(), item.return_path.as_deref()));
+        let rewritten = Some("s@a.example");
+        let expected = [(2, rewritten), (1, rewritten), (1, Some("")), (1, None)];
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+        assert_eq!(items[0].recipients[1].original_address, "two@a.example");
     }
 
     #[test]
     fn item_has_owner_only_if_it_differs_from_message() {
-        let mut envelope = Envelope::new(ReversePath::Null);
-        let addresses = ["a@a.example", "b@b.example", "c@a.example", "d@b.example"];
-        envelope.recipients = parse_mailboxes(addresses.map(String::from));
-        let admissions = ["x", "y", "y", "y"].map(admission_for_tenant);
-        let items = group_recipients_into_items(&envelope, &admissions);
+        let items = group_recipients_into_items(&[
+            recipient("a@a.example", "x"),
+            recipient("b@b.example", "y"),
+            recipient("c@a.example", "y"),
+            recipient("d@b.example", "y"),
+        ]);
         let tenant = |item: &ItemFacts| item.owner.as_ref().map(|owner| owner.tenant.clone());
         let found: Vec<_> = items
             .iter()
@@ -386,43 +450,39 @@ mod tests {
     #[test]
     fn recipient_estimate_is_at_least_encoded_size() {
         use prost::Message;
-        let mut room = RecipientMetadataBudget::default();
         let long = |n: usize| format!("{n:064}@{}.example", ["x"; 90].join("."));
-        let mut taken = Vec::new();
-        let mut envelope = Envelope::new(ReversePath::Null);
-        let dsn = RecipientDsnParams {
-            notify: message::DsnNotifyFlags::parse("SUCCESS,FAILURE,DELAY"),
-            original: format!("rfc822;{}", "x".repeat(480)),
-        };
-        let admission = |n: usize| RecipientAdmission {
-            tenant: format!("{n:063}").into(),
-            class: "c".repeat(63).into(),
-            principal: Some("p".repeat(255).into()),
-            hold: None,
-        };
-        let mut admissions = Vec::new();
-        while room.try_reserve(
-            &Mailbox::parse(&long(taken.len()), false).unwrap(),
-            &admission(taken.len()),
-            &dsn,
-        ) {
-            admissions.push(admission(taken.len()));
-            envelope.recipient_dsn.insert(taken.len(), dsn.clone());
-            taken.push(long(taken.len()));
+        // Each recipient alone in its item, and batches that share an item.
+        for batch_size in [1, 30] {
+            let mut room = RecipientMetadataBudget::default();
+            let largest = |n: usize| {
+                let mut largest = recipient(&long(n), &format!("{:063}", n / batch_size));
+                largest.admission.class = "c".repeat(63).into();
+                largest.admission.principal = Some("p".repeat(255).into());
+                largest.dsn = RecipientDsnParams {
+                    notify: message::DsnNotifyFlags::parse("SUCCESS,FAILURE,DELAY"),
+                    original: format!("rfc822;{}", "x".repeat(480)),
+                };
+                largest.original = Some(largest.mailbox.clone());
+                largest.return_path = ReversePath::parse(&long(0), false).ok();
+                largest
+            };
+            let mut taken: Vec<QueuedRecipient> = Vec::new();
+            loop {
+                let batch: Vec<_> = (taken.len()..).take(batch_size).map(largest).collect();
+                if !room.try_reserve(&batch.iter().collect::<Vec<_>>()) {
+                    break;
+                }
+                taken.extend(batch);
+            }
+            assert!(taken.len() > 100, "{}", taken.len());
+            let reason = "r".repeat(300);
+            let reason = room.truncate_hold_reason(&reason, taken.len());
+            for recipient in &mut taken {
+                recipient.admission.hold = Some(reason.into());
+            }
+            let (envelope, needs) = (Envelope::new(ReversePath::Null), Default::default());
+            let facts = build_message_metadata(Ulid(1), &envelope, needs, &taken, [0; 3]);
+            assert!(facts.encoded_len() <= METADATA_BYTES_MAX - METADATA_BYTES_FIXED + 100);
         }
-        assert!(taken.len() > 150, "{}", taken.len());
-        let reason = "r".repeat(300);
-        for admission in &mut admissions {
-            admission.hold = Some(room.truncate_hold_reason(&reason, taken.len()).into());
-        }
-        envelope.recipients = parse_mailboxes(taken);
-        let facts = build_message_metadata(
-            Ulid(1),
-            &envelope,
-            RequiredExtensions::default(),
-            &admissions,
-            [0; 3],
-        );
-        assert!(facts.encoded_len() <= METADATA_BYTES_MAX - METADATA_BYTES_FIXED + 100);
     }
 }

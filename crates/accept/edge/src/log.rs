@@ -167,6 +167,16 @@ impl SessionLogger<'_> {
         );
     }
 
+    /// Logs a target of an alias that gets no copy, while the others do.
+    pub fn alias_target_skipped(&self, target: &Mailbox, refusal: &Refusal) {
+        tracing::warn!(
+            client = %self.peer.client.ip(),
+            to = %self.detail.redact(&target.to_string()),
+            why = %self.detail.redact(&refusal.reason),
+            "skipped a target of an alias; correct the alias"
+        );
+    }
+
     /// Logs a command or message rejected by SMTP rules or a limit.
     pub fn command_refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
         tracing::info!(

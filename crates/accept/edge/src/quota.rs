@@ -36,6 +36,19 @@ impl QuotaReservation {
             is_spent: false,
         })
     }
+
+    /// Changes the number of recipients.
+    ///
+    /// # Errors
+    /// Fails if more would exceed the limit. The reservation is then unchanged.
+    pub fn resize(&mut self, recipients: usize) -> PolicyResult {
+        if recipients != self.recipients {
+            let mut limits = self.node.hourly_limits.lock();
+            limits.recharge(&self.quota, self.recipients, recipients, Instant::now())?;
+            self.recipients = recipients;
+        }
+        Ok(())
+    }
 }
 
 impl Drop for QuotaReservation {

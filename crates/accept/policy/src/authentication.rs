@@ -35,6 +35,15 @@ impl RecipientDmarcModes {
         }
     }
 
+    /// Adds a recipient from the modes of its own domain and of the inbound domains that its
+    /// aliases lead to. It enforces DMARC if either does, so that an alias is no way around that.
+    pub fn add_alias(&mut self, own: RecipientDmarcModes, targets: RecipientDmarcModes) {
+        self.needs_verification |= own.needs_verification || targets.needs_verification;
+        if let Some(enforces) = own.enforces_dmarc.max(targets.enforces_dmarc) {
+            self.enforces_dmarc = Some(enforces && self.enforces_dmarc != Some(false));
+        }
+    }
+
     /// Returns true if the message should be verified.
     pub fn needs_verification(self) -> bool {
         self.needs_verification

@@ -172,6 +172,25 @@ impl HourlyQuotaTracker {
         Ok(())
     }
 
+    /// Changes the number of recipients of a charged message.
+    ///
+    /// # Errors
+    /// As for [`HourlyQuotaTracker::charge`]. The earlier charge then stays.
+    pub fn recharge(
+        &mut self,
+        quota: &HourlyQuota,
+        charged: usize,
+        recipients: usize,
+        now: Instant,
+    ) -> PolicyResult {
+        let before = self.usage.get(&quota.owner).copied();
+        self.refund(quota, charged);
+        self.charge(quota, recipients, now).inspect_err(|_| {
+            self.usage
+                .extend(before.map(|usage| (quota.owner.clone(), usage)));
+        })
+    }
+
     /// Refunds a charged message that was not accepted after all.
     pub fn refund(&mut self, quota: &HourlyQuota, recipients: usize) {
         if let Some(sent) = self.usage.get_mut(&quota.owner) {

@@ -29,6 +29,17 @@ struct ResponsibleSender<'a> {
     name: &'a Arc<str>,
 }
 
+impl ResponsibleSender<'_> {
+    fn admission(self) -> RecipientAdmission {
+        RecipientAdmission {
+            tenant: self.tenant.clone(),
+            class: self.class.clone(),
+            principal: Some(self.name.clone()),
+            hold: None,
+        }
+    }
+}
+
 /// Decides whether a recipient is accepted, and for which tenant.
 ///
 /// The first match applies: (1) the recipient's domain is inbound, or the address is our
@@ -57,12 +68,7 @@ pub fn authorize_recipient(
         },
         None if recipient.postmaster => RecipientAdmission::default(),
         None => match owner {
-            Some(owner) => RecipientAdmission {
-                tenant: owner.tenant.clone(),
-                class: owner.class.clone(),
-                principal: Some(owner.name.clone()),
-                hold: None,
-            },
+            Some(owner) => owner.admission(),
             None => return Err(relay_denied_refusal(catalog, client, recipient.sender)),
         },
     };
@@ -102,6 +108,19 @@ fn find_responsible_sender<'a>(
         class: &principal.class,
         name: &principal.name,
     }))
+}
+
+/// Returns the tenant, class and principal that let the client send to any recipient from the
+/// domain `sender` (`None` for the null sender), if there are any.
+///
+/// # Errors
+/// 421 4.7.0 if the account has changed since the login.
+pub fn submitter_admission(
+    catalog: &Catalog,
+    client: &ClientContext,
+    sender: Option<&str>,
+) -> PolicyResult<Option<RecipientAdmission>> {
+    Ok(find_responsible_sender(catalog, client, sender)?.map(ResponsibleSender::admission))
 }
 
 /// Returns true if the client may send to any recipient from the domain `sender` (`None` for the

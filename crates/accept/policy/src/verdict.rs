@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use message::{Mailbox, Reply};
+use resource::NetworkPrincipal;
 
 /// Tenant and class for the relay's own mail.
 const DEFAULT_TENANT_AND_CLASS: &str = "default";
@@ -30,6 +31,17 @@ impl Default for RecipientAdmission {
             tenant: DEFAULT_TENANT_AND_CLASS.into(),
             class: DEFAULT_TENANT_AND_CLASS.into(),
             principal: None,
+            hold: None,
+        }
+    }
+}
+
+impl From<&NetworkPrincipal> for RecipientAdmission {
+    fn from(principal: &NetworkPrincipal) -> RecipientAdmission {
+        RecipientAdmission {
+            tenant: principal.tenant.clone(),
+            class: principal.class.clone(),
+            principal: Some(principal.name.clone()),
             hold: None,
         }
     }

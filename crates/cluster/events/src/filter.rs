@@ -11,9 +11,11 @@ pub struct EventFilter {
     pub message: Option<Ulid>,
     /// The `Message-ID` header field.
     pub message_id: Option<String>,
-    /// Matches the recipient: an address, or `@domain`.
+    /// Matches the recipient: an address, or `@domain`. An address also matches the recipient as
+    /// it was before rewriting.
     pub recipient: Option<String>,
-    /// Matches the sender: an address, `@domain`, or `<>` for the null sender.
+    /// Matches the sender: an address, `@domain`, or `<>` for the null sender. An address also
+    /// matches the sender as it was before rewriting.
     pub sender: Option<String>,
     /// Matches only events of this tenant. Unlike the other text fields, the tenant is compared
     /// exactly, because access control depends on it.
@@ -64,11 +66,11 @@ impl EventFilter {
             && self
                 .recipient
                 .as_deref()
-                .is_none_or(|to| matches_address(to, &event.recipient))
+                .is_none_or(|to| matches_address(to, &event.recipient, &event.original_recipient))
             && self
                 .sender
                 .as_deref()
-                .is_none_or(|from| matches_address(from, &event.sender))
+                .is_none_or(|from| matches_address(from, &event.sender, &event.original_sender))
     }
 }
 
@@ -81,13 +83,17 @@ fn eq_ignoring_case_and_brackets(a: &str, b: &str) -> bool {
     trim_angle_brackets(a).eq_ignore_ascii_case(trim_angle_brackets(b))
 }
 
-fn matches_address(pattern: &str, address: &str) -> bool {
+/// `original` is empty unless the address was rewritten.
+fn matches_address(pattern: &str, address: &str, original: &str) -> bool {
     match (
         trim_angle_brackets(pattern).strip_prefix('@'),
         address.rsplit_once('@'),
     ) {
         (Some(wanted), Some((_, domain))) => eq_ignoring_case_and_brackets(wanted, domain),
-        _ => eq_ignoring_case_and_brackets(pattern, address),
+        _ => {
+            eq_ignoring_case_and_brackets(pattern, address)
+                || (!original.is_empty() && eq_ignoring_case_and_brackets(pattern, original))
+        }
     }
 }
 

@@ -118,6 +118,13 @@ impl Timeline {
                 time_ms: filter.since_ms,
                 recipient: recipient.address.as_str().into(),
                 sender: item.return_path.as_str().into(),
+                original_recipient: recipient.original_address.as_str().into(),
+                original_sender: if is_submitter {
+                    response.original_sender.as_str()
+                } else {
+                    ""
+                }
+                .into(),
                 tenant: item.tenant.as_str().into(),
                 ..Event::default()
             };

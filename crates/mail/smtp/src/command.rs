@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use message::{AddressError, Host, Mailbox, RecipientDsnParams, Reply, ReversePath};
+use message::{AddressError, Domain, Host, Mailbox, RecipientDsnParams, Reply, ReversePath};
 use sasl::Secret;
 
 mod name_addr;
@@ -96,22 +96,36 @@ impl CommandError {
 
 /// How strictly commands are parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ParseStrictness {
+enum ParseStrictness<'a> {
     Strict,
     /// The lenient syntax for a client that is about to log in. See
     /// [`Command::parse_for_submission_client`].
     Submitted,
     /// The most lenient syntax, for a client that may relay. See
-    /// [`Command::parse_for_relay_client`].
-    Relayed,
+    /// [`Command::parse_for_relay_client`]. Holds the domain for an address that has none.
+    Relayed(Option<&'a Domain>),
 }
 
-impl ParseStrictness {
+impl ParseStrictness<'_> {
+    /// Parses `path` with `parse`, adding the default domain if the path is only a local part.
+    fn parse_address<T>(
+        self,
+        path: &str,
+        parse: impl Fn(&str) -> Result<T, AddressError>,
+    ) -> Result<T, AddressError> {
+        match (parse(path), self) {
+            (Err(AddressError::NoDomain), ParseStrictness::Relayed(Some(domain))) => {
+                parse(&format!("{path}@{domain}"))
+            }
+            (parsed, _) => parsed,
+        }
+    }
+
     /// Returns whether `address` may contain UTF-8 without SMTPUTF8. A client that may relay can
     /// use UTF-8 in the domain, which is converted to A-labels.
     fn allows_utf8_without_smtputf8(self, address: &str) -> bool {
         let local = address.rsplit_once('@').map(|(local, _)| local);
-        self == ParseStrictness::Relayed && local.is_some_and(str::is_ascii)
+        matches!(self, ParseStrictness::Relayed(_)) && local.is_some_and(str::is_ascii)
     }
 }
 
@@ -141,14 +155,26 @@ impl Command {
         local_host: &Host,
         smtputf8: bool,
     ) -> Result<Command, CommandError> {
-        Command::parse_lossy_utf8(line, local_host, smtputf8, ParseStrictness::Relayed)
+        Command::parse_lossy_utf8(line, local_host, smtputf8, ParseStrictness::Relayed(None))
+    }
+
+    /// Like [`Command::parse_for_relay_client`], but an address without a domain gets `domain`
+    /// (RFC 6409 section 4.2).
+    pub(crate) fn parse_with_default_domain(
+        line: &[u8],
+        local_host: &Host,
+        smtputf8: bool,
+        domain: &Domain,
+    ) -> Result<Command, CommandError> {
+        let grammar = ParseStrictness::Relayed(Some(domain));
+        Command::parse_lossy_utf8(line, local_host, smtputf8, grammar)
     }
 
     fn parse_lossy_utf8(
         line: &[u8],
         local_host: &Host,
         smtputf8: bool,
-        grammar: ParseStrictness,
+        grammar: ParseStrictness<'_>,
     ) -> Result<Command, CommandError> {
         let command = Command::parse_text(
             &String::from_utf8_lossy(line),
@@ -174,7 +200,7 @@ impl Command {
         line: &str,
         local_host: &Host,
         smtputf8: bool,
-        grammar: ParseStrictness,
+        grammar: ParseStrictness<'_>,
     ) -> Result<Command, CommandError> {
         let submitted = grammar != ParseStrictness::Strict;
         let line = line.trim_ascii_end();
@@ -291,24 +317,30 @@ fn parse_helo(rest: &str, submitted: bool) -> Result<String, CommandError> {
     }
 }
 
-fn parse_mail(rest: &str, grammar: ParseStrictness) -> Result<Command, CommandError> {
+fn parse_mail(rest: &str, grammar: ParseStrictness<'_>) -> Result<Command, CommandError> {
     let (path, rest) = parse_path(rest, "FROM:", grammar)?;
     let parameters = MailParameters::parse(rest)?;
     let utf8 = parameters.smtputf8 || grammar.allows_utf8_without_smtputf8(&path);
-    let path = ReversePath::parse(&path, utf8).map_err(CommandError::BadSender)?;
-    Ok(Command::Mail(path, parameters))
+    let path = grammar.parse_address(&path, |path| ReversePath::parse(path, utf8));
+    Ok(Command::Mail(
+        path.map_err(CommandError::BadSender)?,
+        parameters,
+    ))
 }
 
 fn parse_rcpt(
     rest: &str,
     local_host: &Host,
     smtputf8: bool,
-    grammar: ParseStrictness,
+    grammar: ParseStrictness<'_>,
 ) -> Result<Command, CommandError> {
     let (path, rest) = parse_path(rest, "TO:", grammar)?;
     let utf8 = smtputf8 || grammar.allows_utf8_without_smtputf8(&path);
-    let mailbox =
-        Mailbox::parse_recipient(&path, utf8, local_host).map_err(CommandError::BadRecipient)?;
+    let mailbox = grammar
+        .parse_address(&path, |path| {
+            Mailbox::parse_recipient(path, utf8, local_host)
+        })
+        .map_err(CommandError::BadRecipient)?;
     parameters::parse_rcpt_parameters(rest).map(|dsn| Command::Rcpt(mailbox, dsn))
 }
 
@@ -317,14 +349,14 @@ fn parse_rcpt(
 fn parse_path<'a>(
     rest: &'a str,
     keyword: &str,
-    grammar: ParseStrictness,
+    grammar: ParseStrictness<'_>,
 ) -> Result<(Cow<'a, str>, &'a str), CommandError> {
     let head = rest
         .get(..keyword.len())
         .filter(|head| head.eq_ignore_ascii_case(keyword));
     let rest = &rest[head.ok_or(CommandError::BadArguments)?.len()..];
     let path = rest.trim_ascii_start();
-    if grammar == ParseStrictness::Relayed {
+    if let ParseStrictness::Relayed(_) = grammar {
         let (path, rest) =
             name_addr::split_address_and_parameters(path).ok_or(CommandError::BadArguments)?;
         return Ok((Cow::Owned(strip_source_route(&path)?.to_owned()), rest));

@@ -35,6 +35,7 @@ use bytes::Bytes;
 use message::trace::ReceivedProtocol;
 use message::{Envelope, Mailbox, RecipientDsnParams, Reply};
 
+use crate::command::CommandError;
 use crate::limits;
 use crate::line::{self, LineError, LineSkipper};
 use crate::line_ends::LineEndingNormalizer;
@@ -127,6 +128,8 @@ enum ServerSessionState {
 #[derive(Debug)]
 enum PendingCommand {
     Login(Box<LoginState>),
+    /// The line of a MAIL or RCPT command whose address has no domain, and its syntax error.
+    WithoutDomain(Vec<u8>, CommandError),
     Mail(MailCommand),
     Rcpt(Mailbox, RecipientDsnParams),
     Data,

@@ -22,8 +22,8 @@ use crate::limits::{
     REPLY_TO_MAX, REQUEST_RECIPIENTS_MAX,
 };
 use crate::{
-    Accepted, Address, Alternative, ApiError, Attachment, AttachmentData, Body, Context, Draft,
-    Outgoing, RawEnvelope,
+    Accepted, Address, Alternative, ApiError, Attachment, AttachmentData, Body, Context,
+    DefaultDomain, Draft, Outgoing, RawEnvelope,
 };
 
 pub(super) const RAW_CONTENT_TYPE: &str = "message/rfc822";
@@ -301,16 +301,32 @@ impl RawEnvelope {
     ///
     /// # Errors
     /// Fails if a parameter is unknown or invalid, or if the body has another type.
-    pub fn from_request(uri: &Uri, headers: &HeaderMap) -> Result<RawEnvelope, ApiError> {
+    pub fn from_request(
+        uri: &Uri,
+        headers: &HeaderMap,
+        default_domain: DefaultDomain<'_>,
+    ) -> Result<RawEnvelope, ApiError> {
         json::refuse_content_encoding(headers)?;
         json::require_content_type(headers, BYTES_CONTENT_TYPE)
             .or_else(|_| json::require_content_type(headers, RAW_CONTENT_TYPE))?;
         let query = Query::new(uri, &["from", "to"])?;
         let (from, to) = (query.one("from")?, query.all("to", RECIPIENTS_MAX)?);
-        let recipients = to.iter().map(|text| Address::parse(text, "to"));
+        let parse = |text: &str, field: &str, sender: Option<&Address>| {
+            Address::parse(text, field).or_else(|error| {
+                let domain = default_domain(sender.map(|sender| &sender.mailbox));
+                let completed = domain.map(|domain| format!("{text}@{domain}"));
+                let completed = completed.and_then(|text| Address::new(None, &text, field).ok());
+                completed.ok_or(error)
+            })
+        };
+        let return_path = from.map(|text| parse(&text, "from", None)).transpose()?;
+        let recipients = to
+            .iter()
+            .map(|text| parse(text, "to", return_path.as_ref()));
+        let recipients = recipients.collect::<Result<_, _>>()?;
         Ok(RawEnvelope {
-            return_path: from.map(|text| Address::parse(&text, "from")).transpose()?,
-            recipients: recipients.collect::<Result<_, _>>()?,
+            return_path,
+            recipients,
             content_field: String::new(),
         })
     }

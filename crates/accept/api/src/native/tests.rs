@@ -227,7 +227,7 @@ fn an_idempotency_key_has_a_length_limit() {
 fn the_query_gives_the_envelope_of_a_raw_message() {
     let read = |query: &str| {
         let uri = uri(&format!("/v1/messages/raw?{query}"));
-        RawEnvelope::from_request(&uri, &headers("content-type", "message/rfc822"))
+        RawEnvelope::from_request(&uri, &headers("content-type", "message/rfc822"), &|_| None)
     };
     let envelope = read("from=a%40b&to=c+tag@d&to=e%2Btag@f").unwrap();
     assert_eq!(envelope.return_path.unwrap().mailbox.to_string(), "a@b");
@@ -249,7 +249,7 @@ fn a_raw_message_can_have_only_the_declared_types() {
     let document = document();
     let declared = &document["paths"]["/v1/messages/raw"]["post"]["requestBody"]["content"];
     for name in ["message/rfc822", "application/octet-stream", "text/plain"] {
-        let read = RawEnvelope::from_request(&uri("/"), &headers("content-type", name));
+        let read = RawEnvelope::from_request(&uri("/"), &headers("content-type", name), &|_| None);
         assert_eq!(read.is_ok(), declared[name].is_object(), "{name}");
     }
 }

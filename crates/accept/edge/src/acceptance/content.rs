@@ -5,9 +5,11 @@ use std::time::Instant;
 use futures::FutureExt;
 use message::trace::ReceivedProtocol;
 use message::{Envelope, Reply, ReversePath};
+use policy::{PolicyResult, Refusal};
 use smtp::server::CommitRequest;
 
 use super::checks::NotQueuedReason;
+use super::rewrite::upgrade_needed;
 use super::{MailClient, MailTransaction, MessageOutcome, MessageRefusal, RefusedPart};
 use crate::append::{AppendOutcome, ClientInfo, IncomingMessage, QueueAppender};
 use crate::header_repair::RepairedHeader;
@@ -27,14 +29,17 @@ impl MailClient {
         bytes_max: u64,
     ) -> Result<(), MessageRefusal> {
         let refuse = |reply| MessageRefusal::new(reply, RefusedPart::Message);
-        let admissions = transaction.admissions.clone();
-        // This should not happen: every accepted recipient has an entry in `admissions`.
-        if admissions.len() != envelope.recipients.len() {
+        // This should not happen: `add_recipient` has counted every recipient of the envelope.
+        if transaction.accepted_count != envelope.recipients.len() {
             return Err(refuse(Reply::try_again()));
         }
+        transaction.recipients.merge_dsn(&envelope);
         if let Some(quota) = &transaction.quota {
-            let reserved =
-                QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
+            let reserved = QuotaReservation::new(
+                self.node.clone(),
+                quota.clone(),
+                transaction.recipients.len(),
+            );
             let reserved =
                 reserved.map_err(|refusal| self.refuse_sender(&envelope.return_path, &refusal))?;
             transaction.quota_reservation = Some(reserved);
@@ -61,7 +66,7 @@ impl MailClient {
             server_name: self.hostname.clone(),
             is_submitter: transaction.is_submission,
         };
-        let mut incoming = appender.begin_message(envelope.into(), admissions, client, bytes_max);
+        let mut incoming = appender.begin_message(envelope.into(), client, bytes_max);
         if let Some(plan) = plan {
             incoming.start_inspection(plan);
         }
@@ -79,9 +84,15 @@ impl MailClient {
         }
     }
 
-    /// Applies the options, then forwards the header. That order matters: an idempotency key picks
-    /// the shard, to which forwarding may already send a chunk.
-    async fn accept_header(&self, transaction: &mut MailTransaction, header: RepairedHeader) {
+    /// Rewrites the header, applies its options, then forwards it. That order matters: an
+    /// idempotency key picks the shard, to which forwarding may already send a chunk.
+    async fn accept_header(&self, transaction: &mut MailTransaction, mut header: RepairedHeader) {
+        if let Some(incoming) = &mut transaction.incoming
+            && let Err((reply, part, reason)) = self.rewrite_header(incoming, &mut header)
+        {
+            transaction.failed_part = part;
+            return incoming.mark_failed(reply, reason);
+        }
         let applied = self.apply_options(transaction, header.options).await;
         let Some(incoming) = &mut transaction.incoming else {
             return;
@@ -111,6 +122,8 @@ impl MailClient {
             return Err(MessageRefusal::new(Reply::try_again(), part));
         };
         let authors = incoming.take_authors(&mut commit.header);
+        // Rewriting may have added an address that is not ASCII.
+        commit.eight_bit |= commit.header.eight_bit;
         let checked = match incoming.take_failure() {
             Some((reply, reason)) => {
                 Err((MessageRefusal::new(reply, transaction.failed_part), reason))
@@ -168,16 +181,61 @@ impl MailClient {
                 }
             }
         }
+        if let Err(refusal) = self.prepare_envelope(transaction, &mut incoming).await {
+            let (id, reply) = (incoming.id(), refusal.reply());
+            self.logger()
+                .message_rejected(id, &commit, &reply, "envelope", &findings);
+            count_message("envelope");
+            return MessageOutcome::Refused(MessageRefusal::new(reply, RefusedPart::Message));
+        }
         // The timer starts here, because DNS lookups and milters have their own metrics.
         let began = Instant::now();
-        let priority = policy::effective_priority(transaction.priority, &transaction.admissions);
+        let admissions = transaction.recipients.iter().map(|it| &it.admission);
+        let priority = policy::effective_priority(transaction.priority, admissions);
         transaction.priority = priority;
         // The message may be queued even if this future is dropped.
         transaction.keep_quota_charged(true);
-        let appended = incoming.finish_append(&commit, priority).await;
+        let appended = incoming
+            .finish_append(&commit, &mut transaction.recipients, priority)
+            .await;
         let seconds = began.elapsed().as_secs_f64();
         metrics::histogram!("postroad_append_seconds").record(seconds);
         self.report_append(transaction, &commit, appended, seconds, &findings)
+    }
+
+    /// Completes the envelope that is queued, after the filters have had their chance to change it.
+    async fn prepare_envelope(
+        &self,
+        transaction: &mut MailTransaction,
+        incoming: &mut IncomingMessage,
+    ) -> PolicyResult {
+        if let Some(reservation) = &mut transaction.quota_reservation {
+            reservation.resize(transaction.recipients.len())?;
+        }
+        self.rewrite_forwarded_senders(transaction).await?;
+        let recipients = &transaction.recipients;
+        let has_return_paths = recipients.iter().any(|it| it.return_path.is_some());
+        let has_originals = recipients.iter().any(|it| it.original.is_some());
+        if !has_return_paths && !has_originals && transaction.rewritten_sender.is_none() {
+            return Ok(());
+        }
+        let stores_rewriting = self.wait_for_rewrite_support().boxed().await?;
+        if has_return_paths && !stores_rewriting {
+            return Err(upgrade_needed());
+        }
+        if has_return_paths && !transaction.recipient_budget.try_replace(recipients) {
+            return Err(Refusal::too_many_recipients());
+        }
+        let original = incoming.replace_sender(transaction.queued_sender());
+        if stores_rewriting {
+            let tenant = transaction.submitter.as_ref().map(|it| it.tenant.clone());
+            incoming.original_sender = original.map(|sender| Box::new((sender, tenant)));
+        } else {
+            // The mail is sent correctly without them; only `trace` cannot show them.
+            let recipients = transaction.recipients.iter_mut();
+            recipients.for_each(|recipient| recipient.original = None);
+        }
+        Ok(())
     }
 
     /// Logs and counts the outcome of an append, and refunds the quota if it queued nothing.
@@ -192,7 +250,7 @@ impl MailClient {
         let log = self.logger();
         let (label, outcome) = match appended {
             AppendOutcome::Queued(id) => {
-                let mut admissions = transaction.admissions.iter();
+                let mut admissions = transaction.recipients.iter().map(|it| &it.admission);
                 let principal = admissions.find_map(|admission| admission.principal.as_deref());
                 log.message_accepted(id, commit, principal, seconds, findings);
                 ("queued", MessageOutcome::Queued(id))

@@ -3,12 +3,14 @@
 use std::pin::{Pin, pin};
 use std::time::Instant;
 
-use futures::future::{FutureExt, maybe_done};
+use futures::future::maybe_done;
 use message::{Mailbox, RecipientDsnParams, Reply, ReversePath};
-use policy::{PolicyResult, RecipientAdmission, RecipientCheckInput, Refusal};
+use policy::{
+    Expansion, PolicyResult, QueuedRecipient, RecipientAdmission, RecipientCheckInput, Refusal,
+};
 
 use super::{MailClient, MailTransaction, MessageRefusal, RefusedPart};
-use crate::call_forward::RecipientCheckContext;
+use crate::append_request::RecipientMetadataBudget;
 
 impl MailClient {
     /// Checks the sender, and starts a transaction with its quota and relay permission.
@@ -36,6 +38,7 @@ impl MailClient {
     fn check_sender(&self, return_path: &ReversePath) -> PolicyResult<MailTransaction> {
         let (catalog, client) = (self.require_catalog()?, self.policy_context());
         policy::check_sender(&catalog, &client, return_path)?;
+        let rewritten = policy::rewrite_sender(&catalog, &client, return_path)?;
         let edges = self.node.appender.queue.edge_node_count();
         let quota = policy::hourly_quota_for_sender(&catalog, &client, return_path, edges)?;
         if let Some(quota) = &quota {
@@ -47,6 +50,8 @@ impl MailClient {
         Ok(MailTransaction {
             is_submission: policy::is_submitter(&catalog, &client),
             owns_return_path: policy::may_relay(&catalog, &client, domain),
+            rewritten_sender: rewritten.map(ReversePath::Mailbox),
+            submitter: policy::rewriting_submitter(&catalog, &client, domain)?,
             quota,
             ..MailTransaction::default()
         })
@@ -62,27 +67,69 @@ impl MailClient {
         helo: &str,
         before_lookup: impl Future<Output = ()>,
     ) -> Result<(), MessageRefusal> {
-        // There can be two lookups, and `maybe_done` may be awaited again.
+        // There can be several lookups, and `maybe_done` may be awaited again.
         let mut before_lookup = pin!(maybe_done(before_lookup));
+        let checked = self.check_recipient(transaction, recipient, dsn, before_lookup.as_mut());
+        let verdict = checked.await;
+        if verdict.is_ok() {
+            self.check_recipient_with_milters(transaction, recipient, helo, before_lookup)
+                .await?;
+        }
+        let taken = verdict.and_then(|checked| self.admit_recipient(transaction, checked, helo));
+        taken.map_err(|refusal| self.refuse_recipient(transaction, recipient, &refusal))
+    }
+
+    /// Decides on a recipient and returns the addresses to queue for it.
+    async fn check_recipient(
+        &self,
+        transaction: &MailTransaction,
+        recipient: &Mailbox,
+        dsn: &RecipientDsnParams,
+        mut before_lookup: Pin<&mut impl Future<Output = ()>>,
+    ) -> PolicyResult<Expansion> {
         let postmaster = self.node.resolve_postmaster_alias(recipient);
         let mailbox = postmaster.as_ref().unwrap_or(recipient);
         let feedback = self.check_feedback_recipient(transaction, mailbox);
         let is_feedback = feedback.is_some();
-        let mut verdict = feedback.unwrap_or_else(|| {
+        let admission = feedback.unwrap_or_else(|| {
             self.authorize_recipient(transaction, mailbox, postmaster.is_some())
-        });
-        if verdict.is_ok() && !transaction.is_submission {
+        })?;
+        if !transaction.is_submission {
             let checked = self.check_block_lists(recipient, before_lookup.as_mut());
-            verdict = checked.await.and(verdict);
+            checked.await?;
         }
-        if verdict.is_ok() && !is_feedback && postmaster.is_none() {
-            let checked = self.check_recipient_exists(mailbox, before_lookup.as_mut());
-            verdict = checked.await.and(verdict);
+        let queued = QueuedRecipient {
+            given: recipient.clone(),
+            ..QueuedRecipient::new(mailbox.clone(), admission, dsn.clone())
+        };
+        if is_feedback {
+            return Ok(Expansion::feedback(queued));
         }
-        let taken = verdict.and_then(|admission| self.admit(transaction, mailbox, admission, dsn));
-        taken.map_err(|refusal| self.refuse_recipient(transaction, recipient, &refusal))?;
+        self.expand_recipient(transaction, queued, before_lookup)
+            .await
+    }
+
+    /// Adds a checked recipient to the transaction, and starts the verification that it needs.
+    fn admit_recipient(
+        &self,
+        transaction: &mut MailTransaction,
+        mut expansion: Expansion,
+        helo: &str,
+    ) -> PolicyResult {
+        let (address, is_feedback) = (expansion.address.clone(), expansion.is_feedback);
+        let inbound_targets = std::mem::take(&mut expansion.inbound_targets);
+        self.queue_recipients(transaction, expansion)?;
+        transaction.accepted_count += 1;
         transaction.is_feedback |= is_feedback;
-        self.begin_spf_dkim_dmarc_checks(transaction, mailbox, helo);
+        let mut modes = std::mem::take(&mut transaction.verification_modes);
+        let [own, targets] = [&[address][..], &inbound_targets[..]].map(|addresses| {
+            for address in addresses {
+                self.begin_spf_dkim_dmarc_checks(transaction, address, helo);
+            }
+            std::mem::take(&mut transaction.verification_modes)
+        });
+        modes.add_alias(own, targets);
+        transaction.verification_modes = modes;
         Ok(())
     }
 
@@ -97,7 +144,7 @@ impl MailClient {
         metrics::counter!("postroad_refused_recipients_total", "code" => code).increment(1);
         let from = transaction.return_path.as_ref();
         self.logger().recipient_refused(from, recipient, refusal);
-        let part = RefusedPart::Recipient(transaction.admissions.len());
+        let part = RefusedPart::Recipient(transaction.accepted_count);
         MessageRefusal {
             reply: refusal.reply_for_recipient(recipient),
             ..MessageRefusal::new(refusal.reply.clone(), part)
@@ -112,7 +159,7 @@ impl MailClient {
         postmaster: bool,
     ) -> PolicyResult<RecipientAdmission> {
         let sender = transaction.sender_domain();
-        let first = transaction.admissions.first();
+        let first = transaction.recipients.first().map(|it| &it.admission);
         let question = RecipientCheckInput {
             sender: sender.as_ref().map(|domain| domain.as_str()),
             destination: &recipient.destination(),
@@ -131,55 +178,45 @@ impl MailClient {
                 )
             })?;
         // Skip the source-routing check for the postmaster, whose address the administrator
-        // configured.
-        if !postmaster {
+        // configured. An SRS address is checked once it is decoded.
+        if !postmaster && !policy::is_srs_recipient(&catalog, recipient) {
             policy::check_source_routing(recipient, &admission)?;
         }
         Ok(admission)
     }
 
-    /// Rejects a nonexistent recipient in an inbound domain.
-    async fn check_recipient_exists(
-        &self,
-        recipient: &Mailbox,
-        before_lookup: Pin<&mut impl Future<Output = ()>>,
-    ) -> PolicyResult {
-        let catalog = self.require_catalog()?;
-        let Some(targets) = policy::check_recipient_or_get_targets(&catalog, recipient)? else {
-            return Ok(());
-        };
-        before_lookup.await;
-        let context = RecipientCheckContext {
-            hostname: &self.hostname,
-            detail: self.node.address_log_detail(),
-            catalog: &catalog,
-        };
-        let verifier = &self.node.call_forward;
-        let check = verifier.verify_recipient(&targets, recipient, context);
-        // Erasing the type keeps the DNS client's deeply nested future within the compiler's limit.
-        check.boxed().await.map_err(|refused| {
-            let reply = Reply::unknown_recipient().with_text(refused.text.to_string());
-            Refusal::new(reply, &*refused.reason)
-        })
-    }
-
-    /// Adds a recipient to the transaction if the quota and size limits allow it.
-    fn admit(
+    /// Adds addresses to the transaction if the quota and size limits allow all of them.
+    pub(super) fn queue_recipients(
         &self,
         transaction: &mut MailTransaction,
-        mailbox: &Mailbox,
-        admission: RecipientAdmission,
-        dsn: &RecipientDsnParams,
+        expansion: Expansion,
     ) -> PolicyResult {
-        if let Some(quota) = &transaction.quota {
-            let limits = self.node.hourly_limits.lock();
-            limits.check(quota, transaction.admissions.len() + 1, Instant::now())?;
-        }
-        let budget = &mut transaction.recipient_budget;
-        if !budget.try_reserve(mailbox, &admission, dsn) {
-            return Err(Refusal::too_many_recipients());
-        }
-        transaction.admissions.push(admission);
-        Ok(())
+        check_expansion_fits(&expansion)?;
+        let count = transaction.recipients.len();
+        // Once quota is reserved, `prepare_envelope` settles the difference.
+        let is_reserved = transaction.quota_reservation.is_some();
+        transaction.recipients.try_add(expansion, |added| {
+            if let Some(quota) = transaction.quota.as_ref().filter(|_| !is_reserved) {
+                let limits = self.node.hourly_limits.lock();
+                limits.check(quota, count + added.len(), Instant::now())?;
+            }
+            if !transaction.recipient_budget.try_reserve(added) {
+                return Err(Refusal::too_many_recipients());
+            }
+            Ok(())
+        })
     }
+}
+
+/// Refuses an alias that is too large for any message.
+pub(crate) fn check_expansion_fits(expansion: &Expansion) -> PolicyResult {
+    // After a 452 the client retries in a new transaction, so what cannot fit there gets 550.
+    if expansion.is_rewritten() {
+        let all: Vec<&QueuedRecipient> = expansion.recipients().collect();
+        if !RecipientMetadataBudget::default().try_reserve(&all) {
+            let reason = "its addresses take more bytes than one message can store";
+            return Err(Refusal::new(Reply::alias_too_large(), reason));
+        }
+    }
+    Ok(())
 }

@@ -20,7 +20,7 @@ impl MailClient {
         if admission.is_none() && !transaction.is_feedback {
             return None;
         }
-        if !transaction.admissions.is_empty() {
+        if !transaction.recipients.is_empty() {
             let reason = "a bounce or complaint needs a transaction of its own";
             return Some(Err(Refusal::new(Reply::too_many_recipients(), reason)));
         }

@@ -10,8 +10,8 @@ use message::labels::{LabelError, Labels};
 use message::send_options::{
     FieldOptions, InvalidOptionField, OptionError, OptionField, check_idempotency_key,
 };
-use message::{Envelope, Mailbox, Reply};
-use policy::RecipientAdmission;
+use message::{Envelope, Reply};
+use policy::QueuedRecipient;
 use proto::limits::SCHEDULE_AHEAD_MAX;
 use resource::Catalog;
 use rpc::client::TopologyView;
@@ -153,7 +153,7 @@ impl MailClient {
         }
         let envelope = incoming.envelope();
         if send_at_ms.is_some() {
-            check_may_schedule(&catalog, &submitter, envelope, &transaction.admissions)?;
+            check_may_schedule(&catalog, &submitter, &transaction.recipients)?;
         }
         if !transaction.recipient_budget.try_reserve_labels(&labels) {
             let reason = "too many recipients for this many tags and metadata; use fewer of either";
@@ -192,7 +192,7 @@ impl MailClient {
     ///
     /// # Errors
     /// Fails if no queue node has reported the format, which must not be mistaken for an old one.
-    async fn wait_for_option_support(&self) -> Result<bool, MessageRefusal> {
+    pub(super) async fn wait_for_option_support(&self) -> Result<bool, MessageRefusal> {
         let stores_options =
             |view: &Arc<TopologyView>| view.state_machine() >= proto::version::SEND_OPTIONS;
         let queue = &self.node.appender.queue;
@@ -303,18 +303,18 @@ fn choose_send_time(
 fn check_may_schedule(
     catalog: &Catalog,
     submitter: &Submitter<'_>,
-    envelope: &Envelope,
-    admissions: &[RecipientAdmission],
+    recipients: &[QueuedRecipient],
 ) -> Result<(), MessageRefusal> {
     // The admissions of null-sender mail get their final tenant only later, so ask the catalog.
-    let is_foreign = |(recipient, admission): &(&Mailbox, &RecipientAdmission)| {
-        let inbound = catalog.inbound_settings_for(recipient.destination().as_str());
-        inbound.map_or(admission.principal.is_none(), |inbound| {
+    let is_foreign = |recipient: &&QueuedRecipient| {
+        let domain = recipient.accepted_address().destination();
+        let inbound = catalog.inbound_settings_for(domain.as_str());
+        inbound.map_or(recipient.admission.principal.is_none(), |inbound| {
             inbound.tenant != *submitter.tenant
         })
     };
-    match envelope.recipients.iter().zip(admissions).find(is_foreign) {
-        Some((recipient, _)) => Err(denied(
+    match recipients.iter().find(is_foreign).map(|it| &it.given) {
+        Some(recipient) => Err(denied(
             RefusedPart::SendTime,
             format!(
                 "mail to <{recipient}> cannot be scheduled, because another tenant receives it"

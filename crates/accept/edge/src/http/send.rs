@@ -13,8 +13,8 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
 use http::Response;
 use http::request::Parts;
-use message::ReversePath;
 use message::limits::HEADER_BYTES_MAX;
+use message::{Mailbox, ReversePath};
 use util::clock::unix_ms;
 
 use super::body::RequestBody;
@@ -113,7 +113,8 @@ impl SendHandler<'_> {
         body: &mut RequestBody,
     ) -> Result<Response<Bytes>, ApiError> {
         let key = self.idempotency_key()?;
-        let envelope = RawEnvelope::from_request(&self.head.uri, &self.head.headers)?;
+        let domain = |sender: Option<&Mailbox>| client.default_domain(sender);
+        let envelope = RawEnvelope::from_request(&self.head.uri, &self.head.headers, &domain)?;
         body.limit_to(client.node.settings().message_size)?;
         if key.is_some() {
             body.start_hashing();
@@ -121,7 +122,7 @@ impl SendHandler<'_> {
         let (bytes, tenant) = (raw_memory_bytes(client, body), tenant_of(client));
         body.reserve(&self.state.budget, &tenant, bytes).await?;
         let start = read_start(&envelope, body).await?;
-        let mut outgoing = Outgoing::from_raw(start, envelope)?;
+        let mut outgoing = Outgoing::from_raw_with_default_domain(start, envelope, &domain)?;
         let start = std::mem::take(&mut outgoing.content);
         let refused = |refusal| refusal_to_error(refusal, &outgoing);
         let submission = submission(&outgoing, key.clone());

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use message::{Envelope, Mailbox, RecipientDsnParams, Reply};
 use smtp::server::{Answer, CommitRequest, MailCommand, Question};
 
-use super::{SmtpSessionHandler, write_replies};
-use crate::acceptance::MessageOutcome;
+use super::{SmtpSessionHandler, write_held_replies};
+use crate::acceptance::{MailTransaction, MessageOutcome};
 
 impl SmtpSessionHandler {
     pub(super) async fn answer_policy_question(
@@ -25,7 +25,13 @@ impl SmtpSessionHandler {
                 self.handle_connect()
             }
             Question::Login(login) => return Box::pin(self.handle_auth(login)).await,
-            Question::Mail(command) => self.handle_mail(command),
+            Question::DefaultDomain => {
+                let domain = self.client.default_domain(self.transaction.given_sender());
+                return Ok(Answer::DefaultDomain(
+                    domain.ok_or(policy::NO_DEFAULT_DOMAIN),
+                ));
+            }
+            Question::Mail(command) => self.handle_mail(command).await?,
             Question::Rcpt(recipient, dsn) => self.handle_rcpt(&recipient, &dsn).await?,
             Question::Data(envelope) => self.handle_data(envelope),
             Question::CommitRequest(commit) => {
@@ -54,11 +60,30 @@ impl SmtpSessionHandler {
         Ok(())
     }
 
-    fn handle_mail(&mut self, command: MailCommand) -> Result<(), Reply> {
-        let priority = command.priority.unwrap_or(0);
-        let begun = self.client.begin_transaction(command.return_path, priority);
-        self.transaction = begun.map_err(|refusal| refusal.reply)?;
-        Ok(())
+    async fn handle_mail(&mut self, command: MailCommand) -> io::Result<Result<(), Reply>> {
+        let (sender, priority) = (command.return_path, command.priority.unwrap_or(0));
+        self.transaction = match self.client.begin_transaction(sender.clone(), priority) {
+            Ok(transaction) => transaction,
+            Err(refusal) => return Ok(Err(refusal.reply)),
+        };
+        let envelope = Envelope {
+            eight_bit: command.eight_bit,
+            smtputf8: command.smtputf8,
+            ..Envelope::new(sender)
+        };
+        let mut flushed = Ok(());
+        let (smtp, socket, output) = (&mut self.smtp, &mut self.socket, &mut self.output);
+        let helo = smtp.helo_name().unwrap_or_default();
+        helo.clone_into(&mut self.helo);
+        let flush = async { flushed = Box::pin(write_held_replies(smtp, socket, output)).await };
+        let started = self
+            .client
+            .start_milters(&mut self.transaction, &envelope, &self.helo, flush)
+            .await;
+        if started.is_err() {
+            self.transaction = MailTransaction::default();
+        }
+        flushed.map(|()| started.map_err(|refusal| refusal.reply))
     }
 
     async fn handle_rcpt(
@@ -67,13 +92,12 @@ impl SmtpSessionHandler {
         dsn: &RecipientDsnParams,
     ) -> io::Result<Result<(), Reply>> {
         let mut flushed = Ok(());
-        let (socket, output) = (&mut self.socket, &mut self.output);
+        let (smtp, socket, output) = (&mut self.smtp, &mut self.socket, &mut self.output);
         // Boxed, because it is rarely needed and would otherwise be part of each session's future.
-        let flush = async { flushed = Box::pin(write_replies(socket, output)).await };
-        let helo = self.smtp.helo_name().unwrap_or_default();
+        let flush = async { flushed = Box::pin(write_held_replies(smtp, socket, output)).await };
         let added = self
             .client
-            .add_recipient(&mut self.transaction, recipient, dsn, helo, flush)
+            .add_recipient(&mut self.transaction, recipient, dsn, &self.helo, flush)
             .await;
         flushed.map(|()| added.map_err(|refusal| refusal.reply))
     }

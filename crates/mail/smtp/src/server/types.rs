@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use message::header::HeaderSummary;
-use message::{Envelope, Host, Mailbox, MessageDsnParams, RecipientDsnParams, Reply, ReversePath};
+use message::{
+    Domain, Envelope, Host, Mailbox, MessageDsnParams, RecipientDsnParams, Reply, ReversePath,
+};
 use sasl::server::CredentialCheck;
 use sasl::{Mechanism, ScramVerifier};
 
@@ -129,6 +131,9 @@ pub enum Question {
     /// [`Reply::auth_failed`]. After a successful login the client may relay
     /// ([`super::Session::is_trusted`]).
     Login(CredentialCheck),
+    /// Which domain completes an address without one, from a client that may relay. Answer with
+    /// [`Answer::DefaultDomain`]; after any other answer, the address is a syntax error.
+    DefaultDomain,
     /// Whether to accept this sender.
     Mail(MailCommand),
     /// Whether to accept this recipient, with its DSN parameters.
@@ -184,6 +189,8 @@ pub enum Answer {
         /// A fresh random nonce: printable ASCII without a comma.
         nonce: String,
     },
+    /// Answers [`Question::DefaultDomain`] with the domain, or with the reason why there is none.
+    DefaultDomain(Result<Domain, &'static str>),
     /// Rejects with this reply. A 421 also closes the session.
     Refuse(Reply),
     /// Answers [`Question::CommitRequest`]: the message is committed, so send this reply.

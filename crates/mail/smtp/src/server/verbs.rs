@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use message::{Envelope, Mailbox, RecipientDsnParams, Reply};
+use message::{AddressError, Domain, Envelope, Mailbox, RecipientDsnParams, Reply};
 
 use crate::command::{Command, CommandError, UNKNOWN_HELO_NAME};
 use crate::extension;
@@ -43,10 +43,7 @@ impl Session {
         if !self.awaits_chunk() {
             self.between_chunks = None;
         }
-        let smtputf8 = self
-            .envelope
-            .as_ref()
-            .is_some_and(|envelope| envelope.smtputf8);
+        let smtputf8 = self.has_declared_smtputf8();
         let command = match self.normalizer {
             _ if self.may_relay() => {
                 Command::parse_for_relay_client(line, &self.config.host, smtputf8)
@@ -54,6 +51,55 @@ impl Session {
             Some(_) => Command::parse_for_submission_client(line, &self.config.host, smtputf8),
             None => Command::parse(line, &self.config.host, smtputf8),
         };
+        if let Err(error) = command
+            && self.lacks_only_domain(line, error)
+        {
+            let pending = PendingCommand::WithoutDomain(line.to_vec(), error);
+            return self.request_decision(pending, Question::DefaultDomain);
+        }
+        self.handle_command(command);
+    }
+
+    fn has_declared_smtputf8(&self) -> bool {
+        let envelope = self.envelope.as_ref();
+        envelope.is_some_and(|envelope| envelope.smtputf8)
+    }
+
+    /// Returns whether a default domain would make the command valid. It would not for `<>` or
+    /// `<root@>`.
+    fn lacks_only_domain(&self, line: &[u8], error: CommandError) -> bool {
+        use CommandError::{BadRecipient, BadSender};
+        matches!(
+            error,
+            BadSender(AddressError::NoDomain) | BadRecipient(AddressError::NoDomain)
+        ) && self.may_relay()
+            && matches!(self.state, ServerSessionState::Command)
+            && self.parse_with_domain(line, &Domain::localhost()).is_ok()
+    }
+
+    fn parse_with_domain(&self, line: &[u8], domain: &Domain) -> Result<Command, CommandError> {
+        let smtputf8 = self.has_declared_smtputf8();
+        Command::parse_with_default_domain(line, &self.config.host, smtputf8, domain)
+    }
+
+    /// Handles the answer to [`Question::DefaultDomain`] for the command in `line`.
+    fn handle_default_domain(&mut self, line: &[u8], error: CommandError, answer: Answer) {
+        let refused = self.refused.len();
+        match answer {
+            Answer::DefaultDomain(Ok(domain)) => {
+                self.handle_command(self.parse_with_domain(line, &domain));
+            }
+            Answer::DefaultDomain(Err(reason)) => {
+                let reply = error.reply();
+                let text = format!("{}; {reason}", reply.text);
+                self.record_and_send_rejection(reply.with_text(text));
+            }
+            _ => self.record_and_send_rejection(error.reply()),
+        }
+        self.attach_rejected_command(refused, || loggable_command(line));
+    }
+
+    fn handle_command(&mut self, command: Result<Command, CommandError>) {
         if let ServerSessionState::Rejected = self.state {
             return match command {
                 Ok(Command::Quit) => self.reply_and_close(Reply::bye()),
@@ -272,6 +318,9 @@ impl Session {
         match (pending_command, answer) {
             (PendingCommand::Login(login), answer) => self.handle_login_decision(login, answer),
             (PendingCommand::FirstChunk(chunk), answer) => self.first_chunk_answered(chunk, answer),
+            (PendingCommand::WithoutDomain(line, error), answer) => {
+                self.handle_default_domain(&line, error, answer);
+            }
             (_, Answer::Refuse(reply)) => self.send_rejection(reply),
             (PendingCommand::Mail(command), Answer::Accept) => {
                 self.envelope = Some(Envelope {

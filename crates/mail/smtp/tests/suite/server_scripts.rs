@@ -55,6 +55,7 @@ fn format_login(login: &CredentialCheck) -> String {
 fn format_question(question: &Question) -> String {
     match question {
         Question::Connect => "connect".into(),
+        Question::DefaultDomain => "default domain".into(),
         Question::Login(login) => format!("login, {}", format_login(login)),
         Question::Mail(command) => format!(
             "mail <{}> size {:?} eight_bit {} smtputf8 {}{}",
@@ -125,6 +126,9 @@ impl ScriptedSession for ScriptedServer {
                         verifiers: vec![ScramVerifier::from_password(rest, [1; SALT_BYTES])],
                         nonce: "s3rver".into(),
                     },
+                    "domain" => {
+                        Answer::DefaultDomain(message::Domain::parse(rest).or(Err("set one")))
+                    }
                     "refuse" => Answer::Refuse(parse_script_reply(rest)),
                     "committed" => Answer::Committed(Reply::queued_as(rest)),
                     "close" => Answer::CloseSilently,

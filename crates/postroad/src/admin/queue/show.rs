@@ -160,7 +160,11 @@ fn recipients_of<'a>(
 }
 
 fn format_recipient_line(recipient: &ShownRecipient) -> String {
-    let address = sanitize_for_terminal(&recipient.address);
+    let address = match recipient.original_address.as_str() {
+        "" => recipient.address.clone(),
+        original => format!("{} (originally {original})", recipient.address),
+    };
+    let address = sanitize_for_terminal(&address);
     match &recipient.result {
         None => format!("{address}: no delivery attempt yet"),
         Some(result) => {
@@ -201,6 +205,7 @@ fn message_json(message: Ulid, response: &ShowResponse) -> Value {
                         "remote_address": result.remote_address, "ambiguous": result.ambiguous })
             });
             json!({ "item": recipient.item.as_ref().map_or(0, |i| i.number), "address": recipient.address,
+                    "original_address": Some(&recipient.original_address).filter(|it| !it.is_empty()),
                     "result": result })
         })
         .collect();

@@ -7,6 +7,7 @@ use events::{EventFilter, EventKind};
 use foldhash::fast::RandomState;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::extras::{ORIGINAL_RECIPIENT_FIELD, ORIGINAL_SENDER_FIELD};
 use super::row::{
     EventRow, MAIL_CLASS_FIELD, MESSAGE_ID_FIELD, RECIPIENT_DOMAIN_FIELD,
     RECIPIENT_LOCAL_PART_FIELD, SENDER_FIELD, TENANT_FIELD, split_address,
@@ -74,6 +75,21 @@ impl IndexedEventField {
             Self::Class => hash(row.texts[MAIL_CLASS_FIELD], seed),
         }
     }
+
+    /// Returns the key of this field's address before it was rewritten, if it was.
+    #[inline]
+    fn original_address_key(self, row: &EventRow<'_>) -> Option<u64> {
+        let seed = self as u64;
+        let original = |field: usize| Some(row.extras.texts[field]).filter(|it| !it.is_empty());
+        match self {
+            Self::Recipient => {
+                let (local_part, domain) = split_address(original(ORIGINAL_RECIPIENT_FIELD)?);
+                Some(hash(local_part, hash(domain, seed)))
+            }
+            Self::Sender => Some(hash(original(ORIGINAL_SENDER_FIELD)?, seed)),
+            _ => None,
+        }
+    }
 }
 
 /// Returns the (byte index, bit mask) pairs of a key in a filter of the given length.
@@ -102,6 +118,8 @@ pub fn build_bloom_filter(rows: &[EventRow<'_>]) -> Vec<u8> {
         keys.insert(Kind.bloom_key(row));
         keys.insert(Message.bloom_key(row));
         keys.insert(MessageId.bloom_key(row));
+        keys.extend(Recipient.original_address_key(row));
+        keys.extend(Sender.original_address_key(row));
         if keys.insert(Recipient.bloom_key(row)) {
             keys.insert(RecipientDomain.bloom_key(row));
         }
@@ -217,9 +235,10 @@ impl BloomKeys {
 
     pub fn may_match_row(&self, row: &EventRow<'_>) -> bool {
         let has_tag = |key| row.extras.tags().any(|tag| hash(tag, TAG_SEED) == key);
-        self.lists
-            .iter()
-            .all(|(field, keys)| keys.contains(&field.bloom_key(row)))
-            && self.tag.is_none_or(has_tag)
+        let has_key = |(field, keys): &(IndexedEventField, Vec<u64>)| {
+            let original = field.original_address_key(row);
+            keys.contains(&field.bloom_key(row)) || original.is_some_and(|key| keys.contains(&key))
+        };
+        self.lists.iter().all(has_key) && self.tag.is_none_or(has_tag)
     }
 }

@@ -66,6 +66,40 @@ fn the_stored_form_of_extras_is_stable() {
 }
 
 #[test]
+fn a_rewritten_address_is_found_in_both_forms() {
+    let (_directory, store) = open_store();
+    let event = Event {
+        id: EventId {
+            index: 1,
+            ..EventId::default()
+        },
+        time_ms: 1,
+        sender: "ops@shop.example".into(),
+        recipient: "ann@else.example".into(),
+        original_sender: "root@host.example".into(),
+        original_recipient: "Staff@shop.example".into(),
+        ..Event::default()
+    };
+    store.append(0, 1..=1, vec![event]);
+    assert!(store.sync(STORE_SYNC_TIMEOUT));
+    for (sender, recipient, expected) in [
+        ("ops@shop.example", "ann@else.example", 1),
+        ("root@host.example", "<staff@shop.example>", 1),
+        ("staff@shop.example", "ann@else.example", 0),
+        ("<>", "ann@else.example", 0),
+        ("ops@shop.example", "@shop.example", 0),
+    ] {
+        let filter = EventFilter {
+            sender: Some(sender.into()),
+            recipient: Some(recipient.into()),
+            ..EventFilter::default()
+        };
+        let found = store.find_events(&[0], &filter, 10).unwrap();
+        assert_eq!(found.len(), expected, "{sender} to {recipient}");
+    }
+}
+
+#[test]
 fn recipients_share_their_messages_labels_on_disk_and_in_results() {
     let (_directory, store) = open_store();
     // With a copy for each recipient, these would overflow the buffer.

@@ -88,6 +88,44 @@ async fn milters_decide_on_a_held_message_larger_than_the_memory_budget() {
 }
 
 #[tokio::test]
+async fn milters_see_each_recipient_once_and_change_the_envelope() {
+    let milter = FakeMilter::start().await;
+    let pool = format!(", {}", milter.edge_pool_milters_yaml(""));
+    let resources = Resources {
+        pool: &pool,
+        ..PLAIN_HTTP
+    };
+    let world = resources.start(|_| {}).await;
+    // A batch is checked before it is sent, and that check must not reach the milters.
+    let mut message = message_from("ann@client.example");
+    message["subject"] = "envelope e<new@client.example>".into();
+    let batch = request(
+        "POST /emails/batch",
+        &bearer(1),
+        &json!([message, message]).to_string(),
+    );
+    assert_eq!(exchange(&world, &batch).await.status, 200);
+    assert_eq!(milter.transcripts().len(), 2);
+    assert_eq!(
+        world.store.messages()[0].0.return_path,
+        "new@client.example"
+    );
+
+    let refused = send_with(
+        &world,
+        "to",
+        json!(["bob@else.example", "gone@else.example"]),
+    )
+    .await;
+    let body = refused.body.to_string();
+    assert!(
+        body.contains("/to/1") && body.contains("no such mailbox"),
+        "{refused:?}"
+    );
+    assert_eq!((refused.status / 100, world.store.messages().len()), (4, 2));
+}
+
+#[tokio::test]
 async fn a_batch_is_checked_against_the_quota_as_a_whole() {
     let resources = Resources {
         account: ", limits: {messagesPerHour: 2}",
@@ -126,4 +164,24 @@ async fn an_old_format_defers_an_explicit_key_and_drops_an_implicit_one() {
     assert_eq!(implicit.status, 202, "{implicit:?}");
     let stored = world.store.messages();
     assert!(stored.len() == 1 && stored[0].0.idempotency.is_none());
+}
+
+#[tokio::test]
+async fn addresses_of_a_raw_message_get_the_default_domain() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let headers = format!("{}Content-Type: message/rfc822\r\n", bearer(1));
+    let content = "From: root (Cron Daemon)\nTo: Doe, John <j@else.example>, ops\n\nHi\n";
+    for (query, expected) in [
+        ("?from=root&to=ann", &["ann@client.example"][..]),
+        ("", &["j@else.example", "ops@client.example"][..]),
+    ] {
+        let target = format!("POST /v1/messages/raw{query}");
+        let response = exchange(&world, &request(&target, &headers, content)).await;
+        assert_eq!(response.status, 202, "{response:?}");
+        let (facts, _) = world.store.messages().pop().unwrap();
+        let recipients = facts.items.iter().flat_map(|item| &item.recipients);
+        let recipients: Vec<&str> = recipients.map(|it| &*it.address).collect();
+        assert_eq!(facts.return_path, "root@client.example");
+        assert_eq!(recipients, expected);
+    }
 }
