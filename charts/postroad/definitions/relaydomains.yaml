@@ -50,6 +50,80 @@ spec:
           spec:
             description: "A domain that mail is relayed for: inbound (mail *to* it), outbound (mail *from* it), or both."
             properties:
+              aliases:
+                description: |-
+                  Recipients in the domain whose mail goes to other addresses. With `inbound` they apply to
+                  all mail; without it, only to mail that this namespace submits.
+                properties:
+                  catchAll:
+                    description: |-
+                      Where mail goes whose recipient is neither an alias nor in `inbound.recipients.list`: an
+                      address, a local part in the recipient's domain, or `@other.example`, which keeps the local
+                      part.
+                    items:
+                      maxLength: 254
+                      minLength: 1
+                      type: string
+                    maxItems: 16
+                    type: array
+                  entries:
+                    description: Aliases written in the resource. They take precedence over those in `files`.
+                    items:
+                      description: One alias.
+                      properties:
+                        name:
+                          description: |-
+                            A local part (`root`), or an address that `domain` covers. Matching is case-insensitive, and
+                            `ann` also matches `ann+shop`.
+                          maxLength: 254
+                          minLength: 1
+                          type: string
+                        to:
+                          description: |-
+                            The addresses that get the mail. One without a domain is in the domain of the aliased
+                            address. They may be aliases themselves.
+                          items:
+                            maxLength: 254
+                            minLength: 1
+                            type: string
+                          maxItems: 1000
+                          minItems: 1
+                          type: array
+                      required:
+                      - name
+                      - to
+                      type: object
+                    maxItems: 10000
+                    type: array
+                  files:
+                    description: Files in the format of `/etc/aliases`, or of Postfix's virtual alias table.
+                    items:
+                      description: A file of aliases. Entries for commands, files and `:include:` are refused.
+                      properties:
+                        path:
+                          description: |-
+                            The file's path, absolute or relative to the directory of the resources. Not supported on
+                            Kubernetes.
+                          maxLength: 4096
+                          minLength: 1
+                          type: string
+                        secretName:
+                          description: |-
+                            A Secret of the same namespace with the file in its key `aliases`. Without Kubernetes: the
+                            file `secrets/<secretName>/aliases`.
+                          maxLength: 128
+                          minLength: 1
+                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                          type: string
+                      type: object
+                      x-kubernetes-validations:
+                      - message: >-
+                          secretName is required, and path is not supported on Kubernetes; put the file
+                          in the key `aliases` of a Secret
+                        rule: has(self.secretName) && !has(self.path)
+                    maxItems: 32
+                    type: array
+                type: object
               clusterRef:
                 default:
                   name: postroad
@@ -87,6 +161,33 @@ spec:
               inbound:
                 description: Mail to the domain is accepted.
                 properties:
+                  archive:
+                    description: An address that gets a copy of each message to the domain.
+                    maxLength: 254
+                    minLength: 3
+                    type: string
+                  forwarding:
+                    description: |-
+                      Sender rewriting and ARC seals for mail that is passed on. If unset, the defaults apply to a
+                      domain with `aliases` or `archive`, and the mail of other domains is not changed.
+                    properties:
+                      rewriteSender:
+                        default: Aliases
+                        description: |-
+                          Which mail gets an envelope sender in this domain (Sender Rewriting Scheme), so that it
+                          passes SPF. Bounces to that address go back to the original sender.
+                        enum:
+                        - Aliases
+                        - Always
+                        - Never
+                        type: string
+                      seal:
+                        default: true
+                        description: |-
+                          Adds an ARC seal (RFC 8617) to forwarded mail. Needs an RSA DKIM key for the domain, and a
+                          `verification` other than `Off`.
+                        type: boolean
+                    type: object
                   recipients:
                     default:
                       list: []
@@ -99,7 +200,8 @@ spec:
                         default: []
                         description: |-
                           With `List`: addresses (`ann@shop.example`) or local parts (`ann`). Matching is
-                          case-insensitive, and `ann` also matches `ann+shop`. Mail to postmaster is always accepted.
+                          case-insensitive, and `ann` also matches `ann+shop`. Mail to postmaster and to aliases is
+                          always accepted.
                         items:
                           maxLength: 254
                           minLength: 1
@@ -117,12 +219,12 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: "`list` is required with `mode: List` and not allowed with other modes"
-                      rule: (self.mode == 'List') == (self.list.size() > 0)
+                      rule: self.mode == 'List' || self.list.size() == 0
                   targets:
                     default: []
-                    description: >-
-                      Servers that accepted mail is delivered to. If empty, the domain's MX records
-                      are used.
+                    description: |-
+                      Servers that accepted mail is delivered to. If empty, the domain's MX records are used, and
+                      a domain with `aliases` accepts only its aliases and the addresses in `recipients.list`.
                     items:
                       description: A mail server behind this relay.
                       properties:
@@ -201,6 +303,11 @@ spec:
                   Mail from the domain is accepted, from the networks named and from
                   SubmissionAccounts.
                 properties:
+                  archive:
+                    description: An address that gets a copy of each message from the domain.
+                    maxLength: 254
+                    minLength: 3
+                    type: string
                   class:
                     default: default
                     description: |-
@@ -210,6 +317,11 @@ spec:
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                     type: string
+                  defaultDomain:
+                    description: |-
+                      Completes addresses without a domain, like `root`, with this domain, for the clients that
+                      may send from it. Not allowed for a wildcard.
+                    type: boolean
                   dkim:
                     default:
                       algorithms:
@@ -319,6 +431,57 @@ spec:
                     x-kubernetes-validations:
                     - message: "`keys` is required with `mode: Imported` and not allowed with other modes"
                       rule: (self.mode == 'Imported') == (self.keys.size() > 0)
+                  headers:
+                    description: >-
+                      Changes to the header of mail from this domain, applied in order after
+                      `senderMap`.
+                    items:
+                      description: Adds, removes or replaces a header field of submitted mail.
+                      properties:
+                        action:
+                          description: What the rule does.
+                          enum:
+                          - Add
+                          - Remove
+                          - Replace
+                          type: string
+                        contains:
+                          description: >-
+                            Limits `Remove` and `Replace` to fields whose value contains this text,
+                            ignoring case.
+                          maxLength: 900
+                          minLength: 1
+                          type: string
+                        name:
+                          description: |-
+                            The field's name, case-insensitive. With `Remove`, it may end in `*` to match all names that
+                            start the same.
+                          maxLength: 76
+                          minLength: 1
+                          type: string
+                        value:
+                          description: |-
+                            The new value, on one line. Required with `Add` and `Replace`. Text that is not ASCII is
+                            encoded (RFC 2047).
+                          maxLength: 900
+                          minLength: 1
+                          type: string
+                      required:
+                      - action
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: "`value` is required with Add and Replace, and not allowed with Remove"
+                        rule: has(self.value) != (self.action == 'Remove')
+                      - message: "`contains` is not allowed with Add; remove it, or use Replace"
+                        rule: self.action != 'Add' || !has(self.contains)
+                    maxItems: 64
+                    type: array
+                  hideClient:
+                    description: |-
+                      Leaves the client's address, name and login, and earlier Received fields, out of mail from
+                      this domain. `trace` still shows the client.
+                    type: boolean
                   limits:
                     description: |-
                       Hourly sending limits for all clients in `networks` combined, divided equally among the edge
@@ -377,6 +540,39 @@ spec:
                     required:
                     - domain
                     type: object
+                  senderMap:
+                    description: Replaces sender addresses of this domain. The most specific entry applies, once.
+                    items:
+                      description: Replaces one sender address, or all of a domain, with another.
+                      properties:
+                        from:
+                          description: |-
+                            The senders to replace: a local part, an address or `@domain` that `domain` covers, or `*`
+                            for all.
+                          maxLength: 254
+                          minLength: 1
+                          type: string
+                        in:
+                          default: Both
+                          description: Where the address is replaced.
+                          enum:
+                          - Both
+                          - Envelope
+                          - Header
+                          type: string
+                        to:
+                          description: |-
+                            The new address, or `@domain`, which keeps the local part. The client must be allowed to
+                            send from it.
+                          maxLength: 254
+                          minLength: 1
+                          type: string
+                      required:
+                      - from
+                      - to
+                      type: object
+                    maxItems: 10000
+                    type: array
                   smartHosts:
                     description: |-
                       Smart hosts for mail from this domain, in order of preference. They take precedence over the
@@ -627,6 +823,14 @@ spec:
               rule: >-
                 self.domain != '*' || !has(self.outbound) || self.outbound.dkim.mode !=
                 'Imported'
+            - message: "`list` is required with `mode: List`, unless the domain has aliases"
+              rule: >-
+                has(self.aliases) || !has(self.inbound) || self.inbound.recipients.mode !=
+                'List' || self.inbound.recipients.list.size() > 0
+            - message: >-
+                a wildcard cannot complete an address; set defaultDomain on the RelayDomain of
+                one domain
+              rule: "!self.domain.startsWith('*') || !has(self.outbound) || !has(self.outbound.defaultDomain) || !self.outbound.defaultDomain"
           status:
             description: Observed state of a domain.
             properties:

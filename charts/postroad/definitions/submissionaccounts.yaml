@@ -129,6 +129,12 @@ spec:
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                 type: string
+              sendOnBehalf:
+                description: |-
+                  Lets the account send with a From in a domain that no RelayDomain declares, as a contact
+                  form or a mailing list does. Sender then names one of `senders`, and the mail is signed only
+                  for that domain.
+                type: boolean
               senders:
                 default: []
                 description: |-

@@ -38,6 +38,8 @@ pub struct Account {
     pub recipients_per_hour: Option<u32>,
     /// The account may not log in.
     pub suspended: bool,
+    /// The account may send with a From in a domain that the relay does not know.
+    pub send_on_behalf: bool,
     pub(crate) sender_patterns: Arc<[AddressPattern]>,
     /// Domain declarations, for checking which tenant owns a domain.
     pub(crate) declared: Arc<DomainDeclarationIndex>,

@@ -15,12 +15,13 @@ use crate::ca_bundle::CaBundle;
 use crate::delivery_settings::{DEFAULT_POOL_NAME, DeliverySettings};
 use crate::document::DocumentKey;
 use crate::edge_settings::EdgeSettings;
-use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
+use crate::kind::{EventSettings, ForwardingSpec, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::{PacingConfig, SharedLimits};
 use crate::recipient_restrictions::{RecipientDisposition, RecipientRestrictions};
 use crate::recipients::RecipientValidation;
 use crate::retired::RETIREMENT_GRACE_MS;
 use crate::return_path::ReturnPathDomains;
+use crate::rewriting::RewritingIndex;
 use crate::route::{RemovedDomainRoute, RemovedSenderDomain, SmartHost};
 use crate::sink::{WebhookSecrets, WebhookSettings};
 use crate::target::Target;
@@ -45,6 +46,10 @@ pub struct InboundDomainSettings {
     pub recipients: RecipientValidation,
     /// Whether external mail is verified, and whether failures are rejected.
     pub verification: Verification,
+    /// The address that gets a copy of each message.
+    pub archive: Option<Mailbox>,
+    /// How mail is forwarded, or `None` if the domain has no aliases, archive or `forwarding`.
+    pub forwarding: Option<ForwardingSpec>,
 }
 
 /// The identity under which a permitted network sends mail.
@@ -145,6 +150,7 @@ pub struct Catalog {
     pub(crate) permitted_sender_networks: HashMap<Arc<str>, Vec<usize>>,
     /// The declared domains that set `outbound.recordSubject`.
     pub(crate) subject_domains: HashSet<Arc<str>>,
+    pub(crate) rewriting: RewritingIndex,
     /// The pool's smart hosts, in order.
     pub(crate) smart_hosts: Arc<[SmartHost]>,
     /// Smart hosts by declared sender domain.

@@ -10,6 +10,7 @@ use prost::Message;
 use sasl::ScramVerifier;
 use sasl::api_key::{AccountTag, ApiKeyError, ApiKeyHash};
 
+use crate::address_table::DomainTables;
 use crate::addresses::{AddressPattern, AddressPatternError};
 use crate::catalog::{InboundDomainSettings, RetrySchedule};
 use crate::document::{
@@ -17,6 +18,7 @@ use crate::document::{
     HourlyLimitsBody, OutboundBody, RetryScheduleBody,
 };
 use crate::encode::FieldErrors;
+use crate::header_rule::HeaderRuleError;
 use crate::hostname::{HostnameError, parse_hostname};
 use crate::kind::submission_account::encode::parse_api_key_hash;
 use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
@@ -24,6 +26,7 @@ use crate::pacing::PacingConfig;
 use crate::recipient_restrictions::RecipientRestrictions;
 use crate::recipients::RecipientValidation;
 use crate::reply_rule::ReplyPatternError;
+use crate::rewriting::{AddressTargetError, DomainAliases, SenderRules, parse_archive_address};
 use crate::route::SmartHost;
 use crate::seal::SealedSecret;
 use crate::sink::UnknownEventKind;
@@ -66,6 +69,12 @@ pub(crate) enum DecodeError {
     /// A sender or recipient pattern is invalid.
     #[error(transparent)]
     AddressPattern(#[from] AddressPatternError),
+    /// A catch-all or archive address is invalid.
+    #[error(transparent)]
+    AddressTarget(#[from] AddressTargetError),
+    /// A header rule is invalid.
+    #[error(transparent)]
+    HeaderRule(#[from] HeaderRuleError),
     /// A password verifier is invalid.
     #[error(transparent)]
     Verifier(#[from] sasl::VerifierParseError),
@@ -147,6 +156,8 @@ pub(crate) struct Domain {
     pub tenant: Arc<str>,
     pub inbound: Option<InboundDomainSettings>,
     pub outbound: Option<DecodedOutboundSettings>,
+    pub aliases: Option<DomainAliases>,
+    pub tables: DomainTables,
 }
 
 #[derive(Clone, Debug)]
@@ -161,6 +172,7 @@ pub(crate) struct DecodedOutboundSettings {
     pub smart_hosts: Arc<[SmartHost]>,
     pub return_path: Option<Arc<str>>,
     pub record_subject: bool,
+    pub sender_rules: Option<SenderRules>,
 }
 
 /// A DKIM key whose private part is still encrypted.
@@ -190,6 +202,7 @@ pub(crate) struct DecodedAccount {
     pub networks: Vec<IpNet>,
     pub limits: HourlySendingLimits,
     pub suspended: bool,
+    pub send_on_behalf: bool,
     /// The ServiceAccount whose tokens authenticate as this account.
     pub service_account: Option<String>,
 }
@@ -297,6 +310,7 @@ fn retry(body: RetryScheduleBody) -> RetrySchedule {
 
 pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
     let tenant: Arc<str> = parse_dns_label(&body.tenant)?.into();
+    let domain: Arc<str> = parse_domain_or_wildcard(&body.domain)?.into();
     let inbound = match body.inbound {
         None => None,
         Some(inbound) => Some(InboundDomainSettings {
@@ -309,6 +323,10 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
                 .collect::<Result<_, _>>()?,
             recipients: RecipientValidation::from_body(inbound.recipients),
             verification: Verification::from_wire_number(inbound.verification),
+            archive: (inbound.archive.as_deref())
+                .map(parse_archive_address)
+                .transpose()?,
+            forwarding: inbound.forwarding.map(Into::into),
         }),
     };
     let signing = body.outbound.as_ref().map(OutboundBody::signing);
@@ -327,6 +345,9 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
             sign_headers: outbound.sign_headers.into_iter().map(Arc::from).collect(),
             limits: limits(outbound.limits),
             record_subject: outbound.record_subject,
+            sender_rules: (outbound.sender_rules)
+                .map(|rules| SenderRules::from_body(rules, &domain, &tenant))
+                .transpose()?,
             return_path: (!outbound.return_path_domain.is_empty())
                 .then(|| outbound.return_path_domain.into()),
             smart_hosts: outbound
@@ -337,7 +358,11 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
         }),
     };
     Ok(Domain {
-        domain: parse_domain_or_wildcard(&body.domain)?.into(),
+        tables: DomainTables::new(body.alias_table, body.sender_table),
+        aliases: (body.aliases)
+            .map(|aliases| DomainAliases::from_body(aliases, &domain, &tenant))
+            .transpose()?,
+        domain,
         tenant,
         inbound,
         outbound,
@@ -389,6 +414,7 @@ pub(crate) fn decode_account(
         networks: networks.collect::<Result<_, _>>()?,
         limits: limits(body.limits),
         suspended: body.suspended,
+        send_on_behalf: body.send_on_behalf,
         service_account: (!body.service_account.is_empty()).then_some(body.service_account),
     })
 }

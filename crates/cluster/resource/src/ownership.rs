@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use message::Mailbox;
 
 use crate::document::sha256;
+use crate::kind::relay_domain::encode_rewriting::written_sender_domains;
 use crate::kind::{Access, DomainOwnership, NamespacesFrom, RelayDomainSpec};
 use crate::return_path;
 use crate::validate::{parse_mail_address, parse_trusted_network};
@@ -281,19 +282,31 @@ pub fn resolve_domain_claims(
     eligible.iter().enumerate().map(answer).collect()
 }
 
-/// Returns the field and error for a smart host whose `sender` is in another tenant's domain.
-/// `is_foreign` tells whether a declared domain is another tenant's, or returns `None` if it is
-/// undeclared.
+/// Returns the field and error for a smart host, sender map or header rule that writes a sender in
+/// another tenant's domain. `is_foreign` tells whether a declared domain is another tenant's, or
+/// returns `None` if it is undeclared.
 pub(crate) fn find_other_tenants_sender(
     spec: &RelayDomainSpec,
     is_foreign: impl Fn(&str) -> Option<bool>,
 ) -> Option<(String, String)> {
-    let mut hosts = spec.outbound.as_ref()?.smart_hosts.iter().enumerate();
+    let outbound = spec.outbound.as_ref()?;
+    let is_taken = |domain: &str| {
+        let nearest = owner_candidate_names(domain).find_map(|one| is_foreign(&one));
+        nearest == Some(true)
+    };
+    let mut written = written_sender_domains(outbound);
+    if let Some((field, domain)) = written.find(|(_, domain)| is_taken(domain)) {
+        let text = format!(
+            "domain {domain} is owned by another namespace; use an address in one of your own \
+             domains"
+        );
+        return Some((field, text));
+    }
+    let mut hosts = outbound.smart_hosts.iter().enumerate();
     hosts.find_map(|(n, host)| {
         let sender = parse_mail_address(host.sender.as_deref()?).ok()?;
         let domain = Mailbox::parse(&sender, true).ok()?.destination();
-        let nearest = owner_candidate_names(domain.as_str()).find_map(|one| is_foreign(&one));
-        nearest?.then(|| {
+        is_taken(domain.as_str()).then(|| {
             let text = format!(
                 "sender {sender} is in a domain owned by another namespace; use an address in \
                      one of your own domains"

@@ -36,8 +36,15 @@ impl RecipientValidation {
     /// Returns true unless the recipient list excludes `mailbox`. Postmaster is always accepted
     /// (RFC 5321 section 4.5.1).
     pub fn accepts(&self, mailbox: &Mailbox) -> bool {
+        !matches!(self, RecipientValidation::List(_))
+            || mailbox.local_part().eq_ignore_ascii_case("postmaster")
+            || self.lists(mailbox)
+    }
+
+    /// Returns true if there is a recipient list and it names `mailbox`.
+    pub fn lists(&self, mailbox: &Mailbox) -> bool {
         let RecipientValidation::List(list) = self else {
-            return true;
+            return false;
         };
         let local = mailbox.local_part().to_lowercase();
         let domain = mailbox.destination();
@@ -49,7 +56,7 @@ impl RecipientValidation {
         };
         // Also try the address without its `+` suffix, because servers deliver `ann+shop` to `ann`.
         let base = local.split_once('+').map(|(base, _)| base);
-        local == "postmaster" || is_listed(&local) || base.is_some_and(is_listed)
+        is_listed(&local) || base.is_some_and(is_listed)
     }
 }
 

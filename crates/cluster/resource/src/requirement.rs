@@ -26,6 +26,9 @@ const CATCH_FEATURE_LEVEL: u32 = 3;
 /// The first node feature level that supports HTTP listeners, API keys,
 /// `outbound.recordSubject` and the event `unsubscribed`.
 const HTTP_FEATURE_LEVEL: u32 = 4;
+/// The first node feature level that supports aliases, archive copies, forwarding, default domains,
+/// sender maps, header rules and `sendOnBehalf`.
+const REWRITING_FEATURE_LEVEL: u32 = 5;
 /// A name that no Secret can have, since Kubernetes forbids underscores.
 const NO_SUCH_SECRET: &str = "needs_a_newer_node";
 
@@ -65,7 +68,12 @@ impl FeatureLevelRequirement {
                 &serde_json::from_slice::<EdgePoolSpec>(body).ok()?,
             ),
             DocumentKind::SubmissionAccount => {
-                let has_keys = !AccountBody::decode(body).ok()?.api_keys.is_empty();
+                let body = AccountBody::decode(body).ok()?;
+                if body.send_on_behalf {
+                    let field = "sendOnBehalf";
+                    return Some(FeatureLevelRequirement::new(field, REWRITING_FEATURE_LEVEL));
+                }
+                let has_keys = !body.api_keys.is_empty();
                 has_keys.then(|| {
                     FeatureLevelRequirement::new("an account's API key", HTTP_FEATURE_LEVEL)
                 })
@@ -77,6 +85,10 @@ impl FeatureLevelRequirement {
                     FeatureLevelRequirement::new("the event `unsubscribed`", HTTP_FEATURE_LEVEL)
                 })
             }
+            DocumentKind::AddressTable => Some(FeatureLevelRequirement::new(
+                "aliases",
+                REWRITING_FEATURE_LEVEL,
+            )),
             DocumentKind::CaBundle => Some(FeatureLevelRequirement::new(
                 "caSecretName",
                 NEXT_HOP_SETTINGS_FEATURE_LEVEL,
@@ -106,6 +118,9 @@ impl FeatureLevelRequirement {
     }
 
     pub(crate) fn for_domain(spec: &RelayDomainSpec) -> Option<FeatureLevelRequirement> {
+        if let Some(field) = first_rewriting_field(spec) {
+            return Some(FeatureLevelRequirement::new(field, REWRITING_FEATURE_LEVEL));
+        }
         if spec
             .outbound
             .as_ref()
@@ -131,6 +146,17 @@ impl FeatureLevelRequirement {
             NEXT_HOP_SETTINGS_FEATURE_LEVEL,
         ))
     }
+}
+
+/// Returns the path of the first field that changes, copies or forwards mail.
+fn first_rewriting_field(spec: &RelayDomainSpec) -> Option<&'static str> {
+    let inbound = spec.inbound.as_ref().and_then(|inbound| {
+        let archive = inbound.archive.as_ref().map(|_| "inbound.archive");
+        archive.or(inbound.forwarding.map(|_| "inbound.forwarding"))
+    });
+    let aliases = spec.declared_aliases().map(|_| "aliases");
+    let outbound = || spec.outbound.as_ref()?.first_rewriting_field();
+    aliases.or(inbound).or_else(outbound)
 }
 
 /// Returns the field name of the first smart host setting, other than its CA, that older nodes do

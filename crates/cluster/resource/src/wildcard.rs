@@ -114,6 +114,11 @@ impl DomainDeclarationIndex {
         self.most_specific_match(domain, |declared| declared.outbound)
     }
 
+    /// Returns the most specific declaration that matches `domain`, inbound or outbound.
+    pub fn nearest_declaration_for(&self, domain: &str) -> Option<&DomainDeclaration> {
+        self.most_specific_match(domain, |declared| declared.inbound || declared.outbound)
+    }
+
     /// Returns all declarations, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = &DomainDeclaration> {
         self.exact.values().chain(self.wildcards.values())

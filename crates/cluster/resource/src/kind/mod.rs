@@ -75,6 +75,10 @@ pub use relay_cluster::{
 };
 #[cfg(feature = "kube")]
 pub use relay_domain::RelayDomain;
+pub use relay_domain::rewriting::{
+    AliasFileSpec, AliasSpec, AliasesSpec, ForwardingSpec, HeaderAction, HeaderRuleSpec,
+    RewriteSender, SenderMapScope, SenderMapSpec,
+};
 pub use relay_domain::{
     DkimAlgorithm, DkimMode, DkimSpec, DnsPurpose, DnsRecord, DnsState, ImportedKey, InboundSpec,
     OnMissingKey, OutboundSpec, RecipientsMode, RecipientsSpec, RelayDomainSpec, RelayDomainStatus,

@@ -263,9 +263,38 @@ pub(crate) const DOMAIN_IMMUTABLE: CelRule = CelRule {
     message: "domain is immutable; create a new RelayDomain instead",
 };
 
-pub(crate) const LIST_IFF_LIST_MODE: CelRule = CelRule {
-    rule: "(self.mode == 'List') == (self.list.size() > 0)",
+pub(crate) const LIST_NEEDS_LIST_MODE: CelRule = CelRule {
+    rule: "self.mode == 'List' || self.list.size() == 0",
     message: "`list` is required with `mode: List` and not allowed with other modes",
+};
+
+pub(crate) const LIST_MODE_NEEDS_RECIPIENTS: CelRule = CelRule {
+    rule: "has(self.aliases) || !has(self.inbound) || self.inbound.recipients.mode != 'List' \
+        || self.inbound.recipients.list.size() > 0",
+    message: "`list` is required with `mode: List`, unless the domain has aliases",
+};
+
+pub(crate) const DEFAULT_DOMAIN_NOT_WILDCARD: CelRule = CelRule {
+    rule: "!self.domain.startsWith('*') || !has(self.outbound) \
+        || !has(self.outbound.defaultDomain) || !self.outbound.defaultDomain",
+    message: "a wildcard cannot complete an address; set defaultDomain on the RelayDomain of one \
+         domain",
+};
+
+pub(crate) const ALIAS_FILE_IN_SECRET: CelRule = CelRule {
+    rule: "has(self.secretName) && !has(self.path)",
+    message: "secretName is required, and path is not supported on Kubernetes; put the file in the \
+         key `aliases` of a Secret",
+};
+
+pub(crate) const HEADER_VALUE_UNLESS_REMOVE: CelRule = CelRule {
+    rule: "has(self.value) != (self.action == 'Remove')",
+    message: "`value` is required with Add and Replace, and not allowed with Remove",
+};
+
+pub(crate) const HEADER_CONTAINS_NOT_WITH_ADD: CelRule = CelRule {
+    rule: "self.action != 'Add' || !has(self.contains)",
+    message: "`contains` is not allowed with Add; remove it, or use Replace",
 };
 
 pub(crate) const HOST_OR_SERVICE: CelRule = CelRule {

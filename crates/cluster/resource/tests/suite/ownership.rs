@@ -13,6 +13,7 @@ fn relay_domain_spec(name: &str, networks: &[&str]) -> RelayDomainSpec {
     RelayDomainSpec {
         cluster_ref: Default::default(),
         domain: name.into(),
+        aliases: None,
         inbound: Some(InboundSpec::default()),
         outbound: Some(OutboundSpec {
             networks: networks.iter().map(ToString::to_string).collect(),

@@ -203,7 +203,7 @@ fn errors_name_the_line_and_suggest_a_fix() {
         (
             "  outbound:\n",
             "  outbond:\n",
-            "line 12 (RelayDomain default/shop): spec.outbond: unknown field `outbond`; valid fields are clusterRef, domain, inbound, outbound",
+            "line 12 (RelayDomain default/shop): spec.outbond: unknown field `outbond`; valid fields are aliases, clusterRef, domain, inbound, outbound",
         ),
         (
             "        port: 2525",

@@ -137,6 +137,7 @@ fn resolve_domain_ownership(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'st
             cluster_ref: ClusterRef::default(),
             domain: (*domain).into(),
             inbound: None,
+            aliases: None,
             outbound: Some(OutboundSpec::default()),
         })
         .collect();

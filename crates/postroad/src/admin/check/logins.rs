@@ -83,7 +83,10 @@ fn api_key_fingerprints(account: &Account) -> Vec<String> {
 
 /// Describes an account as text.
 pub fn describe_account(account: &Account) -> String {
-    let senders = allowed_senders(account).join(", ");
+    let mut senders = allowed_senders(account).join(", ");
+    if account.send_on_behalf {
+        senders += ", also on behalf of others";
+    }
     let caveat = match (
         account.suspended,
         account.verifiers.is_empty() && account.api_keys.is_empty(),
@@ -103,7 +106,7 @@ pub fn describe_account(account: &Account) -> String {
 pub fn account_json(account: &Account) -> Value {
     json!({ "username": &*account.username, "tenant": &*account.tenant, "class": &*account.class,
             "senders": allowed_senders(account), "suspended": account.suspended, "passwords": account.verifiers.len(),
-            "api_keys": api_key_fingerprints(account),
+            "api_keys": api_key_fingerprints(account), "send_on_behalf": account.send_on_behalf,
             "networks": account.networks.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "messages_per_hour": account.messages_per_hour, "recipients_per_hour": account.recipients_per_hour })
 }

@@ -14,6 +14,7 @@ use resource::{
 use serde_json::{Value, json};
 
 use crate::admin::account;
+use crate::admin::check::rewriting::RewritingSummary;
 use crate::admin::check::{restrictions, sinks};
 
 /// The (tenant, domain) pairs that have signing keys in the queue. A RelayDomain's signing settings
@@ -164,9 +165,11 @@ format!(", via {}", smart_hosts.join(" or "))
                 "limits": hourly_limits_json(outbound.limits.as_ref()), "return_path_domain": return_path,
                 "sign_headers": outbound.sign_headers, "record_subject": outbound.record_subject })
     });
+    let rewriting = RewritingSummary::from_body(&body).filter(|_| !is_retired);
+    summary.extend(rewriting.as_ref().map(RewritingSummary::describe));
     json!({ "says": summary.join("; "),
             "body": { "domain": body.domain, "tenant": body.tenant, "inbound": inbound, "outbound": outbound,
-                      "retired": is_retired } })
+                      "rewriting": rewriting, "retired": is_retired } })
 }
 
 /// Describes recipient validation as text (empty if any address is accepted) and as JSON.
@@ -239,15 +242,20 @@ fn summarize_account(body: AccountBody) -> Value {
         (_, true) => ", no password yet",
         _ => "",
     };
+    let on_behalf = if body.send_on_behalf {
+        ", also on behalf of others"
+    } else {
+        ""
+    };
     let summary = format!(
-        "{} may send as {}{}{caveat}",
+        "{} may send as {}{on_behalf}{}{caveat}",
         body.username,
         body.senders.join(", "),
         account::describe_api_keys(&api_keys)
     );
     json!({ "says": summary, "body": {
         "username": body.username, "senders": body.senders, "class": body.class, "networks": body.networks,
-        "api_keys": api_keys,
+        "api_keys": api_keys, "send_on_behalf": body.send_on_behalf,
         "suspended": body.suspended, "passwords": body.verifiers.len(), "limits": hourly_limits_json(body.limits.as_ref()) } })
 }
 

@@ -42,7 +42,7 @@ pub struct MilterSpec {
     /// protocol.
     #[serde(default)]
     pub on_failure: MilterFailure,
-    /// Timeout per message, in seconds.
+    /// Timeout in seconds for each of the sender, a recipient and the content.
     #[serde(default = "milter_seconds")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = MILTER_SECONDS_MAX)))]
     pub timeout_seconds: u32,

@@ -1,13 +1,18 @@
 //! Validates a RelayDomain and encodes its acceptance and routing settings.
 
+use crate::address_table::encode_domain_tables;
 use crate::document::{
     DkimSigningBody, Document, DocumentAudience, DocumentKey, DocumentKind, DomainBody,
     FeatureLevelRequirement, HourlyLimitsBody, InboundBody, OutboundBody, RecipientCheckBody,
 };
 use crate::encode::{FieldError, FieldErrorCollector, ResourceId, ResourceSource};
+use crate::header_rule::HEADER_NAME_BYTES_MAX;
+use crate::kind::relay_domain::encode_rewriting::{
+    encode_aliases, encode_archive, encode_forwarding, encode_sender_rules,
+};
 use crate::kind::{
-    DEFAULT_MAIL_CLASS, DkimMode, HourlyLimits, OnMissingKey, OutboundSpec, RecipientsMode,
-    RecipientsSpec, RelayDomainSpec, SmartHostAuth, TargetProtocol, TargetSpec, TargetTls,
+    DEFAULT_MAIL_CLASS, DkimMode, HourlyLimits, InboundSpec, OnMissingKey, OutboundSpec,
+    RecipientsMode, RelayDomainSpec, SmartHostAuth, TargetProtocol, TargetSpec, TargetTls,
 };
 use crate::recipients;
 use crate::smart_host::{self, SmartHostLoginError};
@@ -31,9 +36,6 @@ const LISTED_RECIPIENTS_MAX: usize = 5_000;
 const IMPORTED_KEYS_MAX: usize = 4;
 /// Maximum entries in `signHeaders`. Each one lengthens every signature of the domain.
 const SIGN_HEADERS_MAX: usize = 32;
-/// Maximum length of a header field name, so that it fits in a 78-byte line with a space and a
-/// colon.
-const HEADER_NAME_BYTES_MAX: usize = 76;
 /// Header fields that mail servers add or remove in transit, which would break a signature.
 const FIELDS_CHANGED_IN_TRANSIT: [&str; 11] = [
     "Return-Path",
@@ -85,10 +87,13 @@ pub fn encode_relay_domain(
             targets: targets.iter().map(encode_target).collect(),
             recipients: encode_recipients(
                 &mut check,
-                &inbound.recipients,
+                inbound,
                 domain.as_deref().unwrap_or_default(),
+                spec.declared_aliases().is_some(),
             ),
             verification: inbound.verification.to_wire_number(),
+            archive: encode_archive(&mut check, "spec.inbound.archive", inbound.archive.as_deref()),
+            forwarding: encode_forwarding(spec, inbound),
         }
     });
     let outbound = spec.outbound.as_ref().map(|outbound| {
@@ -134,8 +139,12 @@ pub fn encode_relay_domain(
             return_path_domain: return_path.unwrap_or_default(),
             sign_headers: outbound.dkim.sign_headers.clone(),
             record_subject: outbound.record_subject,
+            sender_rules: encode_sender_rules(&mut check, &spec.domain, outbound),
         }
     });
+    let aliases = spec.declared_aliases();
+    let aliases = aliases.map(|aliases| encode_aliases(&mut check, aliases));
+    let [alias_table, sender_table] = encode_domain_tables(&mut check, resource_id, spec, source);
     let document = domain.map(|domain| {
         let tenant = resource_id.namespace.into();
         let body = DomainBody {
@@ -143,6 +152,9 @@ pub fn encode_relay_domain(
             tenant,
             inbound,
             outbound,
+            aliases,
+            alias_table,
+            sender_table,
             retired: None,
             requirement: FeatureLevelRequirement::for_domain(spec),
         };
@@ -211,11 +223,14 @@ fn check_wildcard_domain(check: &mut FieldErrorCollector, spec: &RelayDomainSpec
 /// Encodes the recipient settings. `None` accepts every address, as older nodes do.
 fn encode_recipients(
     check: &mut FieldErrorCollector,
-    spec: &RecipientsSpec,
+    inbound: &InboundSpec,
     declared: &str,
+    has_aliases: bool,
 ) -> Option<RecipientCheckBody> {
     const RECIPIENT_LIST_FIELD_PATH: &str = "spec.inbound.recipients.list";
-    if (spec.mode == RecipientsMode::List) == spec.list.is_empty() {
+    let spec = &inbound.recipients;
+    let has_only_aliases = has_aliases && spec.list.is_empty();
+    if (spec.mode == RecipientsMode::List) == spec.list.is_empty() && !has_only_aliases {
         check.add_error(
             RECIPIENT_LIST_FIELD_PATH,
             "`list` is required with `mode: List` and not allowed with other modes",
@@ -239,6 +254,10 @@ fn encode_recipients(
     list.sort_unstable();
     list.dedup();
     match spec.mode {
+        // Other addresses would follow the domain's MX records, which lead back to this relay.
+        RecipientsMode::Any if has_aliases && inbound.targets.is_empty() => {
+            Some(RecipientCheckBody { mode: 1, list })
+        }
         RecipientsMode::Any => None,
         RecipientsMode::List => Some(RecipientCheckBody { mode: 1, list }),
         RecipientsMode::CallForward => Some(RecipientCheckBody { mode: 2, list }),

@@ -1,6 +1,8 @@
 //! RelayDomain: a domain that mail is relayed for.
 
 pub(crate) mod encode;
+pub(crate) mod encode_rewriting;
+pub(crate) mod rewriting;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +10,7 @@ use crate::kind::common::{ClusterRef, Condition, DEFAULT_MAIL_CLASS, HourlyLimit
 #[cfg(feature = "kube")]
 use crate::kind::rules;
 use crate::kind::smart_host::SmartHostSpec;
+use rewriting::{AliasesSpec, ForwardingSpec, HeaderRuleSpec, SenderMapSpec};
 
 /// A domain that mail is relayed for: inbound (mail *to* it), outbound (mail *from* it), or both.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +64,8 @@ use crate::kind::smart_host::SmartHostSpec;
         rules::INBOUND_OR_OUTBOUND,
         rules::EVERY_DOMAIN_OUTBOUND_ONLY,
         rules::EVERY_DOMAIN_UNSIGNED,
+        rules::LIST_MODE_NEEDS_RECIPIENTS,
+        rules::DEFAULT_DOMAIN_NOT_WILDCARD,
     ]))
 )]
 #[serde(rename_all = "camelCase")]
@@ -88,9 +93,19 @@ pub struct RelayDomainSpec {
     /// Mail from the domain is accepted, from the networks named and from SubmissionAccounts.
     #[serde(default)]
     pub outbound: Option<OutboundSpec>,
+    /// Recipients in the domain whose mail goes to other addresses. With `inbound` they apply to
+    /// all mail; without it, only to mail that this namespace submits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub aliases: Option<AliasesSpec>,
 }
 
 impl RelayDomainSpec {
+    /// Returns `aliases`, unless it is empty.
+    pub fn declared_aliases(&self) -> Option<&AliasesSpec> {
+        let aliases = self.aliases.as_ref();
+        aliases.filter(|aliases| **aliases != AliasesSpec::default())
+    }
+
     /// Returns the `caSecretName` values of the domain's targets and smart hosts.
     pub fn ca_secret_names(&self) -> impl Iterator<Item = &str> {
         let targets = self.inbound.iter().flat_map(|to| &to.targets);
@@ -105,7 +120,8 @@ impl RelayDomainSpec {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct InboundSpec {
-    /// Servers that accepted mail is delivered to. If empty, the domain's MX records are used.
+    /// Servers that accepted mail is delivered to. If empty, the domain's MX records are used, and
+    /// a domain with `aliases` accepts only its aliases and the addresses in `recipients.list`.
     #[cfg_attr(feature = "kube", schemars(length(max = 16)))]
     pub targets: Vec<TargetSpec>,
     /// Which recipient addresses exist in the domain. Mail to other addresses is rejected during
@@ -114,6 +130,14 @@ pub struct InboundSpec {
     /// Whether SPF, DKIM, ARC and DMARC are checked for mail from clients that are not allowed to
     /// relay.
     pub verification: Verification,
+    /// An address that gets a copy of each message to the domain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "kube", schemars(length(min = 3, max = 254)))]
+    pub archive: Option<String>,
+    /// Sender rewriting and ARC seals for mail that is passed on. If unset, the defaults apply to a
+    /// domain with `aliases` or `archive`, and the mail of other domains is not changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<ForwardingSpec>,
 }
 
 /// Whether SPF, DKIM, ARC and DMARC are checked.
@@ -159,14 +183,15 @@ impl Verification {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [rules::LIST_IFF_LIST_MODE]))
+    schemars(extend("x-kubernetes-validations" = [rules::LIST_NEEDS_LIST_MODE]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct RecipientsSpec {
     /// How recipients are validated.
     pub mode: RecipientsMode,
     /// With `List`: addresses (`ann@shop.example`) or local parts (`ann`). Matching is
-    /// case-insensitive, and `ann` also matches `ann+shop`. Mail to postmaster is always accepted.
+    /// case-insensitive, and `ann` also matches `ann+shop`. Mail to postmaster and to aliases is
+    /// always accepted.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 5000), inner(length(min = 1, max = 254)))
@@ -297,6 +322,41 @@ pub struct OutboundSpec {
     /// data.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub record_subject: bool,
+    /// Completes addresses without a domain, like `root`, with this domain, for the clients that
+    /// may send from it. Not allowed for a wildcard.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub default_domain: bool,
+    /// An address that gets a copy of each message from the domain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "kube", schemars(length(min = 3, max = 254)))]
+    pub archive: Option<String>,
+    /// Replaces sender addresses of this domain. The most specific entry applies, once.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "kube", schemars(length(max = 10000)))]
+    pub sender_map: Vec<SenderMapSpec>,
+    /// Changes to the header of mail from this domain, applied in order after `senderMap`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "kube", schemars(length(max = 64)))]
+    pub headers: Vec<HeaderRuleSpec>,
+    /// Leaves the client's address, name and login, and earlier Received fields, out of mail from
+    /// this domain. `trace` still shows the client.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub hide_client: bool,
+}
+
+impl OutboundSpec {
+    /// Returns the path of the first field that changes or copies submitted mail.
+    pub(crate) fn first_rewriting_field(&self) -> Option<&'static str> {
+        let fields = [
+            ("outbound.defaultDomain", self.default_domain),
+            ("outbound.archive", self.archive.is_some()),
+            ("outbound.senderMap", !self.sender_map.is_empty()),
+            ("outbound.headers", !self.headers.is_empty()),
+            ("outbound.hideClient", self.hide_client),
+        ];
+        let mut fields = fields.into_iter();
+        fields.find_map(|(field, is_set)| is_set.then_some(field))
+    }
 }
 
 /// Return path that receives asynchronous bounces and complaints.
@@ -320,6 +380,11 @@ impl Default for OutboundSpec {
             dkim: DkimSpec::default(),
             return_path: None,
             record_subject: false,
+            default_domain: false,
+            archive: None,
+            sender_map: Vec::new(),
+            headers: Vec::new(),
+            hide_client: false,
         }
     }
 }

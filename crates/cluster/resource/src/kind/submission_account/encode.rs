@@ -139,6 +139,7 @@ pub fn encode_submission_account(
             class: class.unwrap_or_default(),
             networks: networks.iter().map(ToString::to_string).collect(),
             limits: encode_hourly_limits(&spec.limits),
+            send_on_behalf: spec.send_on_behalf,
             suspended: spec.state == AccountState::Suspended,
             service_account: spec.service_account_name.clone().unwrap_or_default(),
         };

@@ -108,6 +108,11 @@ pub struct SubmissionAccountSpec {
         schemars(length(max = 64), inner(length(min = 1, max = 254)))
     )]
     pub senders: Vec<String>,
+    /// Lets the account send with a From in a domain that no RelayDomain declares, as a contact
+    /// form or a mailing list does. Sender then names one of `senders`, and the mail is signed only
+    /// for that domain.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub send_on_behalf: bool,
     /// Class of the account's mail, a DNS label. Absent: that of the RelayDomain of its first
     /// sender.
     #[serde(skip_serializing_if = "Option::is_none")]
