@@ -112,6 +112,17 @@ fn the_readme_catches_a_message() {
 }
 
 #[test]
+fn the_rewriting_guide_shows_the_real_output_of_check() {
+    let page = "docs/guides/rewriting.md";
+    let command = shell_blocks(page, "See what would happen to a message").concat();
+    let log = run_in_sandbox(&command);
+    let guide = include_str!("../../../docs/guides/rewriting.md");
+    // The log is empty only if the sandbox is unavailable.
+    let is_shown = guide.contains(&format!("```text\n{log}```"));
+    assert!(log.is_empty() || is_shown, "{log}");
+}
+
+#[test]
 fn the_readme_runs_a_relay_and_sends_through_it() {
     let [send, start] = &shell_blocks("README.md", "Send a message")[..] else {
         panic!("send and up");
@@ -352,4 +363,21 @@ fn first_code_block(page: &str, language: &str) -> String {
         .find(|block| block.starts_with(language));
     let (_, lines) = block.unwrap().split_once('\n').unwrap();
     lines.to_owned()
+}
+
+#[test]
+fn postfix_is_imported_as_the_guide_says() {
+    let postfix = r"
+mkdir postfix && export MAIL_CONFIG=$PWD/postfix
+printf '%s\n' 'myhostname = relay.shop.example' 'mydestination =' \
+    'relayhost = [smtp.provider.example]:587' > postfix/main.cf
+echo 'smtp inet n - y - - smtpd' > postfix/master.cf
+# postconf waits until a new file is a second old.
+touch -d yesterday postfix/*
+";
+    let blocks = shell_blocks("docs/guides/move-from-postfix.md", "Import");
+    let output = run_in_sandbox(&format!("{postfix}{}", blocks.concat()));
+    let is_routed =
+        output.contains("root@relay.shop.example") && output.contains("provider.example");
+    assert!(output.is_empty() || is_routed, "{output}");
 }

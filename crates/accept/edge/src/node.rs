@@ -10,19 +10,20 @@ use policy::{HourlyQuotaTracker, SmtpAuthOptions};
 use resource::{
     Catalog, ClientAddress, EdgeSettings, ListenerSettings, TlsMode, TrustedProxyNetworks,
 };
+use rpc::client::ClusterKey;
 use sasl::Mechanism;
 use smtp::server::{AuthConfig, StartTls};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::acceptance::OptionSupport;
+use crate::acceptance::{OptionSupport, StoredSrsKey};
 use crate::append::QueueAppender;
 use crate::block_lists::BlockListChecker;
 use crate::call_forward::RecipientVerifier;
-use crate::client::{ClientAddressSource, PeerInfo};
+use crate::client::{ClientAddressSource, PeerAddressOrigin, PeerInfo};
 use crate::config::{Config, StartTlsPolicy};
 use crate::logins::PasswordChecker;
-use crate::milters::MilterRunner;
+use crate::milters::{self, MilterRunner};
 use crate::permit::SessionLimiter;
 
 pub(crate) struct EdgeNodeState {
@@ -43,6 +44,7 @@ pub(crate) struct EdgeNodeState {
     /// Usage counted against the hourly sending limits.
     pub hourly_limits: Mutex<HourlyQuotaTracker>,
     pub option_support: OptionSupport,
+    pub srs_key: ClusterKey<StoredSrsKey>,
     /// Cancelled when shutdown starts. No new sessions are accepted, and existing ones end at their
     /// next command.
     pub draining: CancellationToken,
@@ -69,6 +71,11 @@ impl EdgeNodeState {
         read(declared.unwrap_or(&self.config.settings))
     }
 
+    /// Returns the milters for mail from a client that may relay (`submitted`), or for other mail.
+    pub fn applicable_milters(&self, submitted: bool) -> Vec<milter::MilterConfig> {
+        self.read_settings(|settings| milters::applicable_milters(&settings.milters, submitted))
+    }
+
     /// Returns where client addresses come from: the node's own setting, else the EdgePool's, else
     /// the TCP connection.
     pub fn address_source(&self) -> ClientAddressSource {
@@ -86,6 +93,10 @@ impl EdgeNodeState {
 
     /// Returns the client address to match against network rules, or `None` if it is unknown.
     pub fn client_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
+        // No proxy or load balancer can stand between the relay and a local user.
+        if peer.origin == PeerAddressOrigin::Local {
+            return Some(peer.client.ip());
+        }
         let own = peer.client_address(self.address_source());
         // The address may have become a trusted proxy since the session began.
         own.filter(|own| !self.trusted_proxy_networks().contains(*own))
@@ -111,34 +122,11 @@ impl EdgeNodeState {
     /// Returns the configured postmaster mailbox if `recipient` is `<Postmaster>` or the postmaster
     /// at our own hostname (RFC 5321 section 4.5.1).
     pub fn resolve_postmaster_alias(&self, recipient: &Mailbox) -> Option<Mailbox> {
-        let Host::Domain(domain) = recipient.host() else {
-            return None;
-        };
-        let ours = || *domain == self.hostname() || self.is_relay_domain(domain);
-        if !recipient.local_part().eq_ignore_ascii_case("postmaster") || !ours() {
+        if !is_postmaster(recipient) {
             return None;
         }
-        let declared = self.settings().postmaster?;
-        match Mailbox::parse(&declared, false) {
-            Ok(mailbox) => Some(mailbox),
-            Err(error) => {
-                tracing::error!(%declared, %error, "the configured postmaster address is invalid; rejecting mail to postmaster");
-                None
-            }
-        }
-    }
-
-    /// Returns true if `domain` is the relay's hostname or a return path domain, and not an inbound
-    /// domain. Both kinds need a postmaster address. DSNs are sent from the relay's hostname, even
-    /// if the pool has a different one.
-    fn is_relay_domain(&self, domain: &Domain) -> bool {
-        let catalog = self.catalog.borrow();
-        let catalog = catalog.as_deref();
-        catalog.is_some_and(|catalog| {
-            let domain = domain.as_str();
-            (catalog.hostname() == Some(domain) || catalog.return_path_tenant(domain).is_some())
-                && catalog.inbound_settings_for(domain).is_none()
-        })
+        let (catalog, declared) = (self.catalog(), self.settings().postmaster?);
+        postmaster_for(catalog.as_deref(), &self.hostname(), &declared, recipient)
     }
 
     /// Returns the settings of the listener that the client connected to.
@@ -232,4 +220,40 @@ impl EdgeNodeState {
         config.refuse_early_talkers = !settings.greeting_pause.is_zero();
         Arc::new(config)
     }
+}
+
+fn is_postmaster(recipient: &Mailbox) -> bool {
+    recipient.local_part().eq_ignore_ascii_case("postmaster")
+}
+
+/// Returns the address `declared` if `recipient` is the postmaster of the relay itself.
+pub(crate) fn postmaster_for(
+    catalog: Option<&Catalog>,
+    hostname: &Domain,
+    declared: &str,
+    recipient: &Mailbox,
+) -> Option<Mailbox> {
+    let Host::Domain(domain) = recipient.host() else {
+        return None;
+    };
+    let is_ours = domain == hostname || catalog.is_some_and(|it| is_relay_domain(it, domain));
+    if !is_postmaster(recipient) || !is_ours {
+        return None;
+    }
+    match Mailbox::parse(declared, false) {
+        Ok(mailbox) => Some(mailbox),
+        Err(error) => {
+            tracing::error!(%declared, %error, "the configured postmaster address is invalid; rejecting mail to postmaster");
+            None
+        }
+    }
+}
+
+/// Returns true if `domain` is the relay's hostname or a return path domain, and not an inbound
+/// domain. Both kinds need a postmaster address. DSNs are sent from the relay's hostname, even if
+/// the pool has a different one.
+fn is_relay_domain(catalog: &Catalog, domain: &Domain) -> bool {
+    let domain = domain.as_str();
+    (catalog.hostname() == Some(domain) || catalog.return_path_tenant(domain).is_some())
+        && catalog.inbound_settings_for(domain).is_none()
 }

@@ -2,7 +2,9 @@
 
 mod filters;
 mod logins;
+mod preview;
 pub(super) mod restrictions;
+pub(super) mod rewriting;
 pub(super) mod sinks;
 mod summary;
 
@@ -19,16 +21,19 @@ use crate::failure::Failure;
 use crate::secret_files::SecretReader;
 use crate::settings::{Check, Output};
 
-/// Compiles the directory and prints a summary with warnings.
+/// Compiles the directory and prints a summary with warnings, or the outcome for one message.
 pub fn run(settings: Check) -> Result<(), Failure> {
     let (mut compiled, mut notes) =
         crate::resource_dir::compile_dir(&settings.files).map_err(Failure::failed)?;
     // The salt is irrelevant, because no logins are verified here.
-    notes.extend(
-        SecretReader::new(&settings.files, b"")
-            .read(&mut compiled)
-            .faults,
-    );
+    let secrets = SecretReader::new(&settings.files, b"").read(&mut compiled);
+    if !secrets.alias_faults.is_empty() {
+        return Err(Failure::Failed(secrets.alias_faults.join("\n")));
+    }
+    if let Some(from) = &settings.from {
+        return preview::run(&settings, from, &compiled.to_catalog());
+    }
+    notes.extend(secrets.faults.into_iter().chain(secrets.alias_warnings));
     let (signing, warnings) = collect_keys_and_warnings(&settings.files, &compiled, notes);
     match settings.output {
         Output::Json => print_json(&summary::summary_json(&compiled, &signing, &warnings)),
@@ -74,6 +79,7 @@ fn collect_keys_and_warnings<'a>(
     }
     warnings.extend(unqualified_name_warnings(&catalog));
     warnings.extend(forbidden_webhook_warnings(&catalog));
+    warnings.extend(rewriting::warnings(&catalog));
     if catalog
         .accounts()
         .any(|account| !account.api_keys.is_empty())

@@ -1,5 +1,6 @@
 //! Flags of the administration commands.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
@@ -297,9 +298,39 @@ pub struct Check {
     /// Configuration directory (*.yaml files)
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: PathBuf,
+    /// Show what would happen to a message from this envelope sender; '<>' is the null sender
+    #[arg(long, value_name = "ADDRESS", requires = "to", value_parser = parse_one_line)]
+    pub from: Option<String>,
+    /// Recipient of that message; may be repeated
+    #[arg(long, value_name = "ADDRESS", requires = "from")]
+    pub to: Vec<String>,
+    /// From field of that message [default: the value of --from]
+    #[arg(long, value_name = "VALUE", requires = "from", value_parser = parse_one_line)]
+    pub header_from: Option<String>,
+    /// IP address of the client that sends that message
+    #[arg(
+        long,
+        value_name = "IP",
+        requires = "from",
+        default_value = "127.0.0.1"
+    )]
+    pub client: IpAddr,
+    /// Username of the account that the client logs in with; no password is needed
+    #[arg(long, value_name = "NAME", requires = "from")]
+    pub user: Option<String>,
+    /// The relay's --hostname, if it is started with one
+    #[arg(long, value_name = "NAME", env = "POSTROAD_HOSTNAME")]
+    pub hostname: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
+}
+
+fn parse_one_line(text: &str) -> Result<String, &'static str> {
+    if text.contains(char::is_control) {
+        return Err("expected one line without control characters");
+    }
+    Ok(text.into())
 }
 
 /// `postroad dns`.

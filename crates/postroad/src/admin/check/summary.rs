@@ -10,7 +10,7 @@ use resource::{
 };
 use serde_json::{Value, json};
 
-use super::{SigningKeyInfo, filters, logins, restrictions, sinks};
+use super::{SigningKeyInfo, filters, logins, restrictions, rewriting, sinks};
 use crate::admin::table::{format_size, format_time_span};
 
 /// A domain that is never declared, used to look up the default route.
@@ -59,6 +59,7 @@ pub fn summary_json(
         "catch": restrictions::catch_inbox_json(&cluster),
         "inbound_domains": catalog.domain_and_network_counts().0, "receivers": receivers.collect::<Vec<_>>(),
         "senders": senders.collect::<Vec<_>>(), "warnings": warnings,
+        "rewriting": BTreeMap::from_iter(rewriting::summaries(compiled)),
         "other_domains": describe_next_hop(&catalog, UNDECLARED_DOMAIN),
         "smart_hosts_of_domains": domain_routes.collect::<Vec<_>>(),
         "accounts": catalog.accounts().map(|account| logins::account_json(account)).collect::<Vec<_>>(),
@@ -158,6 +159,9 @@ pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>
         add_line(format!(
             "mail from @{domain} to other domains goes to {route}"
         ));
+    }
+    for (domain, summary) in rewriting::summaries(compiled) {
+        add_line(format!("{domain}: {}", summary.describe()));
     }
     for account in catalog.accounts() {
         add_line(logins::describe_account(account));
@@ -377,12 +381,16 @@ fn describe_delivery_pool(pool: &DeliverySettings, hostname: Option<&str>) -> St
 }
 
 fn describe_next_hop(catalog: &Catalog, domain: &str) -> String {
-    match catalog.route(domain) {
+    describe_route(&catalog.route(domain))
+}
+
+pub(super) fn describe_route(route: &Route) -> String {
+    match route {
         Route::Targets(targets) => {
             let targets: Vec<String> = targets.iter().map(describe_target).collect();
             targets.join(", ")
         }
-        Route::SmartHosts(hosts) => logins::describe_smart_hosts(&hosts),
+        Route::SmartHosts(hosts) => logins::describe_smart_hosts(hosts),
         Route::Mx => "the recipient domain's MX hosts".into(),
     }
 }

@@ -117,7 +117,11 @@ pub fn preview_delivery(
     } else {
         let addressed = addressed.as_deref().unwrap_or(&destination);
         match catalog.forwarding_domain(mail.tenant, addressed, &destination) {
-            Some((domain, settings)) if settings.seal && mail.is_verified => {
+            Some((_, settings)) if settings.seal && !mail.is_verified => {
+                let reason = "mail from the relay's own clients is not verified for an ARC seal";
+                SigningPreview::Unsigned(reason.into())
+            }
+            Some((domain, settings)) if settings.seal => {
                 preview_seal(catalog, keys, domain, accepted)
             }
             _ => SigningPreview::Unsigned("the tenant did not submit the message".into()),

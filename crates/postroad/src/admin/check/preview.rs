@@ -1,0 +1,215 @@
+//! `postroad check --from --to`: shows what a relay with this configuration would do with a
+//! message.
+
+use delivery::{DeliveryPreview, QueuedMail, SigningPreview};
+use edge::preview::{AcceptancePreview, Submission};
+use message::Domain;
+use message::feedback::SIGNED_RETURN_PATH_PREFIX;
+use message::header::split_fields;
+use message::mime::decode_header_text;
+use resource::{Catalog, RecipientDisposition};
+use serde::Serialize;
+
+use super::summary::describe_route;
+use crate::admin::print_json;
+use crate::admin::table::sanitize_for_terminal;
+use crate::failure::Failure;
+use crate::secret_files::SECRETS_DIR_NAME;
+use crate::settings::{Check, Output};
+
+/// The outcome for one message. This is also the JSON output.
+#[derive(Debug, Serialize)]
+struct MessageReport {
+    /// Nothing was refused.
+    permitted: bool,
+    refusals: Vec<RefusalReport>,
+    /// The header after rewriting, one field per entry.
+    header: Vec<String>,
+    hides_client: bool,
+    recipients: Vec<RecipientReport>,
+    notes: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct RefusalReport {
+    /// An SMTP command or a recipient.
+    refused: String,
+    reply: String,
+    reason: String,
+}
+
+#[derive(Debug, Serialize)]
+struct RecipientReport {
+    to: String,
+    /// The alias that the address replaces.
+    original: Option<String>,
+    is_archive: bool,
+    tenant: String,
+    /// The account or network that permits the mail, or `None` for inbound mail.
+    permitted_by: Option<String>,
+    /// MAIL FROM at the next hop. `...` stands for the part that the relay generates.
+    mail_from: String,
+    signing: String,
+    next_hop: String,
+}
+
+/// Prints the outcome, and fails if the message or one of its recipients would be refused.
+pub(super) fn run(settings: &Check, from: &str, catalog: &Catalog) -> Result<(), Failure> {
+    let report = build_report(settings, from, catalog)?;
+    match settings.output {
+        Output::Json => print_json(&serde_json::json!(report)),
+        Output::Table => {
+            for line in report.lines() {
+                println!("{}", sanitize_for_terminal(&line));
+            }
+        }
+    }
+    match (report.permitted, report.recipients.is_empty()) {
+        (true, _) => Ok(()),
+        (false, true) => Err(Failure::failed("the message would be refused")),
+        (false, false) => Err(Failure::failed("some recipients would be refused")),
+    }
+}
+
+fn build_report(settings: &Check, from: &str, catalog: &Catalog) -> Result<MessageReport, Failure> {
+    let account = settings.user.as_deref().map(|user| {
+        catalog.account(user).cloned().ok_or_else(|| {
+            Failure::usage(format!(
+                "no account has the username `{user}`; `postroad check -f DIR` lists the accounts"
+            ))
+        })
+    });
+    let hostnames = crate::role::process_hostnames(settings.hostname.as_deref())?;
+    let hostname = Domain::parse(hostnames.for_edge(Some(catalog)).name);
+    let sender = strip_angle_brackets(from);
+    let to = settings.to.iter();
+    let recipients: Vec<String> = to.map(|to| strip_angle_brackets(to).into()).collect();
+    let author = if sender.is_empty() {
+        "MAILER-DAEMON"
+    } else {
+        sender
+    };
+    let submission = Submission {
+        hostname: hostname.unwrap_or_else(|_| Domain::localhost()),
+        client: settings.client,
+        account: account.transpose()?,
+        sender,
+        recipients: &recipients,
+        author: settings.header_from.as_deref().unwrap_or(author),
+    };
+    let accepted = edge::preview::preview_acceptance(catalog, &submission);
+    let refusals = accepted
+        .refusals
+        .iter()
+        .map(|(refused, refusal)| RefusalReport {
+            refused: refused.clone(),
+            reply: refusal.reply.to_string(),
+            reason: refusal.reason.clone(),
+        });
+    let header = split_fields(&accepted.header).map(|field| decode_header_text(field.whole));
+    Ok(MessageReport {
+        permitted: accepted.refusals.is_empty(),
+        refusals: refusals.collect(),
+        header: header.collect(),
+        hides_client: accepted.hides_client,
+        recipients: report_recipients(settings, catalog, &accepted),
+        notes: accepted.notes.clone(),
+    })
+}
+
+fn report_recipients(
+    settings: &Check,
+    catalog: &Catalog,
+    accepted: &AcceptancePreview,
+) -> Vec<RecipientReport> {
+    let keys = delivery::read_keys(settings.files.join(SECRETS_DIR_NAME), catalog);
+    let reports = accepted.recipients.iter().map(|(queued, srs_domain)| {
+        let mail = QueuedMail {
+            tenant: &queued.admission.tenant,
+            has_principal: queued.admission.principal.is_some(),
+            is_verified: accepted.is_verified,
+            sender: accepted.sender.as_ref(),
+            recipient: &queued.mailbox,
+            original: queued.original.as_ref(),
+            header: &accepted.header,
+        };
+        let delivery = delivery::preview_delivery(catalog, &keys, mail);
+        let srs = srs_domain.as_ref().map(|it| format!("SRS0=...@{it}"));
+        let signed = delivery.return_path_domain.as_ref();
+        let mail_from = (delivery.smart_host_sender.clone().or(srs))
+            .or(signed.map(|domain| format!("{SIGNED_RETURN_PATH_PREFIX}...@{domain}")))
+            .or(accepted.sender.as_ref().map(String::from));
+        RecipientReport {
+            to: queued.mailbox.to_string(),
+            original: queued.original.as_ref().map(String::from),
+            is_archive: queued.is_archive,
+            tenant: queued.admission.tenant.to_string(),
+            permitted_by: queued.admission.principal.as_deref().map(String::from),
+            mail_from: mail_from.unwrap_or_default(),
+            signing: describe_signing(&delivery.signing),
+            next_hop: describe_next_hop(&delivery),
+        }
+    });
+    reports.collect()
+}
+
+fn strip_angle_brackets(text: &str) -> &str {
+    let inside = text.strip_prefix('<').and_then(|it| it.strip_suffix('>'));
+    inside.unwrap_or(text)
+}
+
+fn describe_signing(signing: &SigningPreview) -> String {
+    match signing {
+        SigningPreview::Dkim { domain, selectors } => {
+            format!("DKIM for {domain} with {}", selectors.join(" and "))
+        }
+        SigningPreview::Arc { domain, selector } => format!("ARC for {domain} with {selector}"),
+        SigningPreview::Deferred(domain) => format!("deferred until {domain} has a DKIM key"),
+        SigningPreview::Unsigned(reason) => format!("none, because {reason}"),
+    }
+}
+
+fn describe_next_hop(delivery: &DeliveryPreview) -> String {
+    let Some(route) = delivery.route.as_ref().map(describe_route) else {
+        return "none: `delivery.onlyTo` does not list the address, so the mail bounces".into();
+    };
+    match &delivery.disposition {
+        RecipientDisposition::Redirected(to) => format!("{route}, redirected to {to}"),
+        RecipientDisposition::Caught => format!("the test inbox at {route}"),
+        RecipientDisposition::Open | RecipientDisposition::Bounce => route,
+    }
+}
+
+impl MessageReport {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for one in &self.refusals {
+            lines.push(format!("refused {}: {}", one.refused, one.reply));
+            lines.push(format!("  reason:    {}", one.reason));
+        }
+        for one in &self.recipients {
+            let origin = match &one.original {
+                _ if one.is_archive => " (archive copy)".to_owned(),
+                Some(original) => format!(" (for {original})"),
+                None => String::new(),
+            };
+            let permission = one.permitted_by.as_deref().unwrap_or("inbound mail");
+            lines.extend([
+                format!("to {}{origin}", one.to),
+                format!("  permitted: {permission}, tenant {}", one.tenant),
+                format!("  MAIL FROM: <{}>", one.mail_from),
+                format!("  signature: {}", one.signing),
+                format!("  next hop:  {}", one.next_hop),
+            ]);
+        }
+        if !self.recipients.is_empty() {
+            lines.push("header".into());
+            lines.extend(self.header.iter().map(|field| format!("  {field}")));
+        }
+        if self.hides_client {
+            lines.push("note: the client is left out of the Received fields".into());
+        }
+        lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
+        lines
+    }
+}

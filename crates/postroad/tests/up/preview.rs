@@ -1,0 +1,176 @@
+//! Compares `postroad check --from --to` with what a running relay does.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
+use serde_json::Value;
+
+use crate::reports::hop::{MockNextHop, MockNextHopConfig};
+use crate::world::TestEnv;
+
+fn write_resources(env: &TestEnv, smart_host_port: u16) {
+    let head = "apiVersion: postroad.dev/v1alpha1\nmetadata: {name: shop}";
+    let resources = format!(
+        "{head}
+kind: RelayDomain
+spec:
+  domain: shop.example
+  inbound: {{}}
+  aliases: {{entries: [{{name: root, to: [ops@else.example]}}, {{name: info, to: [root]}}]}}
+  outbound:
+    networks: [127.0.0.1/32]
+    defaultDomain: true
+    archive: copy@example.com
+    senderMap: [{{from: root, to: cron@shop.example}}]
+    dkim: {{mode: Imported, keys: [{{selector: s1, secretName: dkim}}]}}
+---
+{head}
+kind: DeliveryPool
+spec: {{egress: {{smartHost: {{host: 127.0.0.1, port: {smart_host_port}}}}}}}
+---
+{head}
+kind: SubmissionAccount
+spec: {{username: web, apiKeyHashes: [], senders: [web@shop.example]}}
+"
+    );
+    env.write_resource_file("shop", &resources);
+    let secret = env.resource_dir().join("secrets/dkim");
+    std::fs::create_dir_all(&secret).unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    std::fs::write(secret.join("private.key"), key.serialize_pem()).unwrap();
+}
+
+/// Returns the exit code and the standard output.
+fn check(env: &TestEnv, arguments: &[&str]) -> (Option<i32>, String) {
+    let mut command = env.postroad_command(&["check", "--hostname", "relay.example", "-f"]);
+    let output = command.arg(env.resource_dir()).args(arguments).output();
+    let output = output.unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    (output.status.code(), stdout)
+}
+
+/// Connects from the loopback address `client`, which the standard library cannot choose.
+#[tokio::main(flavor = "current_thread")]
+async fn connect_from(client: &str, env: &TestEnv) -> TcpStream {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(format!("{client}:0").parse().unwrap()).unwrap();
+    let stream = socket.connect(env.smtp_address()).await.unwrap();
+    let stream = stream.into_std().unwrap();
+    stream.set_nonblocking(false).unwrap();
+    stream
+}
+
+/// Submits a message, and returns the first refusal.
+fn submit(mut socket: TcpStream, from: &str, to: &str, author: &str) -> Option<String> {
+    let lines = BufReader::new(socket.try_clone().unwrap()).lines();
+    let mut replies = lines.map(Result::unwrap).filter(|it| &it[3..4] == " ");
+    replies.next();
+    let commands = [
+        "EHLO client.example".to_owned(),
+        format!("MAIL FROM:<{from}>"),
+        format!("RCPT TO:<{to}>"),
+        "DATA".into(),
+        format!("From: {author}\r\nSubject: test\r\n\r\nbody\r\n."),
+    ];
+    commands.iter().find_map(|command| {
+        let line = format!("{command}\r\n");
+        socket.write_all(line.as_bytes()).unwrap();
+        Some(replies.next().unwrap()).filter(|reply| reply.starts_with(['4', '5']))
+    })
+}
+
+/// Describes the DKIM signature or ARC seal of a message as `check` does.
+fn signature_of(content: &str) -> String {
+    let unfolded = content.replace("\r\n ", "").replace("\r\n\t", "");
+    let found = [("DKIM", "DKIM-Signature:"), ("ARC", "ARC-Seal:")];
+    let found = found.iter().find_map(|(kind, name)| {
+        let value = unfolded.lines().find_map(|line| line.strip_prefix(name))?;
+        let tag = |tag: &str| value.split(';').find_map(|it| it.trim().strip_prefix(tag));
+        Some(format!("{kind} for {} with {}", tag("d=")?, tag("s=")?))
+    });
+    found.unwrap_or_else(|| "none".into())
+}
+
+#[test]
+fn check_predicts_what_the_relay_does() {
+    let hops = [(); 2].map(|()| MockNextHop::start(MockNextHopConfig::default()));
+    let env = TestEnv::new(hops[0].port);
+    write_resources(&env, hops[1].port);
+    let _relay = env.start_relay(&[]);
+    let (own, outside, ann) = ("127.0.0.1", "127.0.0.2", "ann@elsewhere.example");
+    for (client, from, to, author, recipient_count, signature) in [
+        (own, "root", "root", "root (Cron Daemon)", 2, "DKIM"),
+        (own, "", "bob@else.example", "web@shop.example", 2, "DKIM"),
+        (own, ann, "info@shop.example", ann, 1, "none"),
+        (own, ann, "bob@else.example", ann, 0, ""),
+        (outside, ann, "info@shop.example", ann, 1, "ARC"),
+        (outside, ann, "bob@example.com", ann, 1, "none"),
+        (outside, ann, "nobody@shop.example", ann, 0, ""),
+        (outside, "root", "info@shop.example", ann, 0, ""),
+    ] {
+        let message = ["--from", from, "--to", to, "--header-from", author];
+        let options = ["--client", client, "-o", "json"];
+        let (code, output) = check(&env, &[&message[..], &options].concat());
+        let report: Value = serde_json::from_str(&output).unwrap();
+        let recipients = report["recipients"].as_array().unwrap();
+        assert_eq!(recipients.len(), recipient_count, "{output}");
+        if let Some(reply) = submit(connect_from(client, &env), from, to, author) {
+            let predicted = report["refusals"][0]["reply"].as_str().expect(&reply);
+            let codes = "550 5.7.1".len();
+            assert_eq!((code, &predicted[..codes]), (Some(1), &reply[..codes]));
+            continue;
+        }
+        assert_eq!(code, Some(0), "{output}");
+        let first = recipients.iter().find(|it| it["is_archive"] == false);
+        let signing = first.unwrap()["signing"].as_str().unwrap();
+        assert!(signing.starts_with(signature), "{output}");
+        for recipient in recipients {
+            let text = |field: &str| recipient[field].as_str().unwrap();
+            let mut hops = hops.iter();
+            let hop = hops.find(|hop| text("next_hop").ends_with(&format!(":{}", hop.port)));
+            let real = hop.expect(&output).next_attempt();
+            let context = format!("{output}\n{real:?}");
+            let rcpt = format!("RCPT TO:<{}>", text("to"));
+            assert!(real.rcpt.starts_with(&rcpt), "{context}");
+            let mail = format!("MAIL FROM:<{}>", text("mail_from"));
+            let mut parts = mail.split("...");
+            assert!(parts.all(|part| real.mail.contains(part)), "{context}");
+            let field = format!("\r\n{}\r\n", report["header"][0].as_str().unwrap());
+            assert!(real.content.contains(&field), "{context}");
+            let signature = signature_of(&real.content);
+            assert!(text("signing").starts_with(&signature), "{context}");
+        }
+    }
+}
+
+#[test]
+fn check_explains_permissions_without_a_relay() {
+    let env = TestEnv::new(2526);
+    write_resources(&env, 2527);
+    let to = "--to bob@else.example";
+    for (arguments, code, expected) in [
+        ("--from root", 0, "MAIL FROM: <cron@shop.example>"),
+        ("--from root", 0, "to copy@example.com (archive copy)"),
+        (
+            "--from root --client 192.0.2.1",
+            1,
+            "refused MAIL FROM: 501",
+        ),
+        ("--from web --user web", 0, "permitted: account web"),
+        ("--from root --user web", 1, "may not send as root@"),
+        (
+            "--from web --user web --header-from ceo@shop.example",
+            1,
+            "refused DATA: 550",
+        ),
+        ("--from a --to nobody", 1, "to bob@else.example"),
+        ("--from web --user unknown", 2, ""),
+        ("--from a --header-from a\r\nX:y", 2, ""),
+        ("--client 192.0.2.1", 2, ""),
+    ] {
+        let arguments = format!("{arguments} {to}");
+        let (found, output) = check(&env, &arguments.split(' ').collect::<Vec<_>>());
+        assert_eq!(found, Some(code), "{arguments}: {output}");
+        assert!(output.contains(expected), "{arguments}: {output}");
+    }
+}
