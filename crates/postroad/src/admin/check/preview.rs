@@ -165,7 +165,7 @@ fn describe_signing(signing: &SigningPreview) -> String {
         }
         SigningPreview::Arc { domain, selector } => format!("ARC for {domain} with {selector}"),
         SigningPreview::Deferred(domain) => format!("deferred until {domain} has a DKIM key"),
-        SigningPreview::Unsigned(reason) => format!("none, because {reason}"),
+        SigningPreview::Unsigned(reason) => format!("none ({reason})"),
     }
 }
 
