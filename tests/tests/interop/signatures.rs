@@ -18,7 +18,7 @@ const DKIM_FIELD_PREFIX: &[u8] = b"DKIM-Signature:";
 
 /// A domain's Ed25519 DKIM key pair and its DNS record.
 pub struct DkimTestKey {
-    domain: &'static str,
+    pub domain: &'static str,
     /// The private key, as PKCS#8 DER.
     pub private: Vec<u8>,
     /// The text of the key's DNS TXT record, for the selector `s`.

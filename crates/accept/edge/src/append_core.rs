@@ -112,6 +112,27 @@ impl OutgoingMessage {
         self.trace_ascii &= fields.is_ascii();
     }
 
+    /// Removes the description of the client from the trace field, which may start the buffered
+    /// `content`. Call before prepending fields. Returns false if the field was already sent.
+    pub fn hide_client(&mut self, content: &mut BytesMut) -> bool {
+        let removed_bytes = match &mut self.head {
+            Some(head) => {
+                let clause = ReceivedField::client_clause(head);
+                head.drain(clause).len()
+            }
+            None if self.chunks > 0 => return false,
+            None => {
+                let clause = ReceivedField::client_clause(content);
+                content.copy_within(clause.end.., clause.start);
+                content.truncate(content.len() - clause.len());
+                clause.len()
+            }
+        };
+        self.trace_bytes -= removed_bytes;
+        self.id_offset -= removed_bytes;
+        true
+    }
+
     /// Returns true if the relay's header fields are sent separately from the content.
     pub fn sends_header_separately(&self) -> bool {
         self.head.is_some()

@@ -8,6 +8,7 @@ use message::{Envelope, Reply, ReversePath, Ulid};
 
 use crate::append::IncomingMessage;
 use crate::buffer_budget::{BufferedContent, UNCOUNTED_HEADER_BYTES};
+use crate::forged_results::summarize_header;
 
 /// The state of header repair for a message.
 #[derive(Debug)]
@@ -24,7 +25,16 @@ pub(crate) enum HeaderRepair {
 pub(crate) struct RepairedHeader {
     /// The header block and the body bytes that arrived with it, not yet forwarded.
     pub content: Vec<u8>,
+    /// The size of the header block, including its empty line.
+    block_bytes: usize,
     pub options: Result<FieldOptions, InvalidOptionField>,
+}
+
+impl RepairedHeader {
+    /// Returns the header block, including its empty line.
+    pub fn block(&self) -> &[u8] {
+        self.content.get(..self.block_bytes).unwrap_or_default()
+    }
 }
 
 impl HeaderRepair {
@@ -109,15 +119,24 @@ impl IncomingMessage {
         authors
     }
 
+    /// Replaces the block of a header that has not been forwarded yet.
+    pub fn replace_header(&mut self, header: &mut RepairedHeader, block: Vec<u8>) {
+        let authors = AuthorAddresses::from_header(&block);
+        self.header = HeaderRepair::Repaired(summarize_header(&block), authors);
+        let replaced_bytes = std::mem::replace(&mut header.block_bytes, block.len());
+        header.content.splice(..replaced_bytes, block);
+    }
+
     fn complete_header(&mut self, submission: FixedSubmission) -> RepairedHeader {
-        let block = submission.content.get(..submission.header.size);
-        let authors = AuthorAddresses::from_header(block.unwrap_or_default());
+        let header = RepairedHeader {
+            content: submission.content,
+            block_bytes: submission.header.size,
+            options: submission.options,
+        };
+        let authors = AuthorAddresses::from_header(header.block());
         // Replacing the state releases the buffered header's memory. Do that before forwarding,
         // which may wait for memory, to avoid a deadlock.
         self.header = HeaderRepair::Repaired(submission.header, authors);
-        RepairedHeader {
-            content: submission.content,
-            options: submission.options,
-        }
+        header
     }
 }

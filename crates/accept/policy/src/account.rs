@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use message::author::{AuthorAddresses, AuthorError};
-use message::{Mailbox, Reply, ReversePath};
+use message::{Host, Mailbox, Reply, ReversePath};
 use resource::{Account, AuthUse, Catalog};
 
 use crate::{ClientContext, PolicyResult, Refusal};
@@ -145,9 +145,39 @@ pub(crate) fn check_account_authors(
     let authors = authors.map_err(|error| {
         Refusal::with_visible_reason(Reply::author_not_owned(), error.to_string())
     })?;
-    authors
-        .all()
-        .try_for_each(|author| check_address_allowed(account, author, Reply::author_not_owned()))
+    let check = |author| check_address_allowed(account, author, Reply::author_not_owned());
+    let Some(foreign) = foreign_author(catalog, account, authors) else {
+        return authors.all().try_for_each(check);
+    };
+    match &authors.sender[..] {
+        [sender] => check(sender),
+        _ => Err(Refusal::with_visible_reason(
+            Reply::author_not_owned(),
+            format!(
+                "mail on behalf of {foreign} needs a Sender header with one of the account's \
+                 addresses"
+            ),
+        )),
+    }
+}
+
+/// Returns the only From address if the account may send on behalf of it: the account has
+/// `sendOnBehalf`, may not send as the address, and no tenant owns its domain.
+pub(crate) fn foreign_author<'a>(
+    catalog: &Catalog,
+    account: &Account,
+    authors: &'a AuthorAddresses,
+) -> Option<&'a Mailbox> {
+    let [author] = &authors.from[..] else {
+        return None;
+    };
+    let Host::Domain(domain) = author.host() else {
+        return None;
+    };
+    let is_foreign = account.send_on_behalf
+        && !account.may_send_as(author)
+        && catalog.tenant_owning_domain(domain.as_str()).is_none();
+    is_foreign.then_some(author)
 }
 
 fn check_address_allowed(account: &Account, address: &Mailbox, reply: Reply) -> PolicyResult {

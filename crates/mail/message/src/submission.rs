@@ -218,6 +218,15 @@ fn take_option_fields(fields: &mut Vec<(&str, &[u8])>) -> Result<FieldOptions, I
     Ok(options)
 }
 
+/// Returns whether a DKIM or ARC signature in the header `block` covers the fields named `name`.
+pub fn is_field_signed(block: &[u8], name: &str) -> bool {
+    crate::header::split_fields(block).any(|field| {
+        let mut signatures = SIGNATURE_FIELDS.iter();
+        let signature = signatures.find(|signature| field.has_name(signature.as_bytes()));
+        signature.is_some_and(|signature| signature_covers((signature, field.whole), name))
+    })
+}
+
 /// Returns whether the field is a signature that covers `name`, including its absence.
 fn signature_covers((field, text): (&str, &[u8]), name: &str) -> bool {
     let mut words = text.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));

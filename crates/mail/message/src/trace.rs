@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 use std::net::IpAddr;
+use std::ops::Range;
 
 use crate::address::Mailbox;
 use crate::time::format_rfc5322_date;
@@ -103,6 +104,13 @@ impl ReceivedField<'_> {
         }
         let _ = write!(text, ";\r\n\t{}\r\n", format_rfc5322_date(self.unix_millis));
         text.into_bytes()
+    }
+
+    /// Returns the part of a composed field that describes the client: its HELO name, address and
+    /// TLS parameters. Without it, the field starts with its `by` clause.
+    pub fn client_clause(composed: &[u8]) -> Range<usize> {
+        let by = memchr::memmem::find(composed, b"\r\n\tby ");
+        by.map_or(0..0, |at| "Received: ".len()..at + "\r\n\t".len())
     }
 }
 

@@ -1,6 +1,10 @@
 //! Tests for nonconforming submissions from applications and devices.
 
-use crate::world::{EdgeFixture, SmtpTestClient};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use crate::world::{DEFAULT_DOMAINS_YAML, EdgeFixture, SmtpTestClient, catalog};
 
 #[tokio::test]
 async fn nonconforming_device_mail_is_accepted_and_repaired() {
@@ -79,4 +83,39 @@ async fn missing_helo_and_display_names_in_envelope_are_accepted() {
     );
     assert!(!facts.smtputf8 && body.is_ascii());
     assert!(body.starts_with(b"Received: from unknown ("));
+}
+
+/// Returns the stored header of a message that a permitted client sends under `outbound`.
+async fn stored_header(version: u32, outbound: &str, content: &str) -> String {
+    let timeout = Duration::from_secs(30);
+    let world = EdgeFixture::start(Handle::current(), version, |_| {}, timeout).await;
+    let resources = DEFAULT_DOMAINS_YAML.replace("/8]", &format!("/8], {outbound}"));
+    world.catalog.send_replace(catalog(&resources));
+    let mut client = world.connect_and_ehlo().await;
+    let reply = client.send_mail("a@client.example", &["b@else.example"], content.as_bytes());
+    let reply = reply.await;
+    assert!(reply.starts_with("250 "), "{reply}");
+    let (facts, body) = world.store.messages().remove(0);
+    let (header, text) = body.split_at(facts.header_size as usize);
+    assert_eq!(text, content.split_once("\r\n\r\n").unwrap().1.as_bytes());
+    assert_eq!(facts.origin.unwrap().client_address, "127.0.0.1");
+    let id = proto::ulid(&facts.message).unwrap().to_string();
+    String::from_utf8(header.to_vec())
+        .unwrap()
+        .replace(&id, "ID")
+}
+
+#[tokio::test]
+async fn a_hidden_client_is_in_no_field_but_stays_in_the_trace() {
+    let header = "Received: from laptop ([10.1.2.3])\r\n\tby office; date\r\n\
+                  X-Originating-IP: [10.1.2.3]\r\nFrom: root (Cron Daemon)\r\n\r\n";
+    // The oldest format stores the Received field with the content, and a large message in chunks.
+    for (version, lines) in [(3, 1), (3, 1100), (proto::version::SEND_OPTIONS, 1100)] {
+        let content = header.to_owned() + &format!("{}\r\n", "x".repeat(998)).repeat(lines);
+        let stored = stored_header(version, "hideClient: true", &content).await;
+        let ours = "Received: by mx.test with ESMTP id ID\r\n\tfor <b@else.example>;";
+        assert!(stored.starts_with(ours), "{stored}");
+        assert!(stored.contains("\r\nFrom: root@client.example (Cron Daemon)\r\n"));
+        assert!(!stored.contains("10.1.2.3") && !stored.contains("127.0.0.1"));
+    }
 }

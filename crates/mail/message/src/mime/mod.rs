@@ -41,6 +41,7 @@ pub(crate) use encode::quoted_printable;
 pub use encode::{InvalidBase64, rewrap_base64, write_base64, write_quoted_printable};
 pub use entity::has_dkim_or_arc_signature;
 pub use field::parameters::encode_rfc2231_sections;
+pub use field::spans::{AddressSpan, address_spans};
 pub use field::words::decode_header_text;
 pub use field::{FieldWriter, WORD_BYTES_MAX, rewrite_to_seven_bit};
 pub use header::has_utf8_header;

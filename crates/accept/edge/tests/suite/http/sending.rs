@@ -141,3 +141,21 @@ async fn request_in_progress_survives_shutdown_and_a_closed_sending_side() {
     world.edge.take().unwrap().wait_until_drained().await;
     assert_eq!(world.store.messages().len(), 3);
 }
+
+#[tokio::test]
+async fn an_account_sends_on_behalf_of_a_foreign_author() {
+    let resources = Resources {
+        account: ", sendOnBehalf: true",
+        ..PLAIN_HTTP
+    };
+    let world = resources.start(|_| {}).await;
+    for (author, status) in [("ceo@inbound.example", 403), ("bob@else.example", 202)] {
+        let mut message = message_from(author);
+        message["sender"] = "ann@client.example".into();
+        let request = request("POST /v1/messages", &bearer(1), &message.to_string());
+        let response = exchange(&world, &request).await;
+        assert_eq!(response.status, status, "{response:?}");
+    }
+    assert_eq!(world.store.messages().len(), 1);
+    assert!(last_content(&world).contains("\r\nX-Postroad-On-Behalf-Of: else.example\r\n"));
+}

@@ -24,9 +24,9 @@ pub(crate) fn tokenize_address_list(
 }
 
 /// A word, a special character, a comment, a quoted string or an address in angle brackets.
-struct Lexeme<'a> {
-    space: &'a [u8],
-    text: &'a [u8],
+pub(super) struct Lexeme<'a> {
+    pub(super) space: &'a [u8],
+    pub(super) text: &'a [u8],
     kind: LexemeKind,
 }
 
@@ -71,7 +71,7 @@ impl<'a> Lexeme<'a> {
     }
 }
 
-fn split_lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
+pub(super) fn split_lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
     let value = value.trim_ascii_end();
     // After an unclosed delimiter, stop looking for that kind, to avoid quadratic time.
     let (mut at, mut comments, mut quotes, mut brackets) = (0, true, true, true);

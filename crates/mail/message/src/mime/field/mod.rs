@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 mod line;
 pub(crate) mod parameters;
 mod percent;
+pub(crate) mod spans;
 pub(crate) mod words;
 
 use crate::header::Field;

@@ -1,0 +1,49 @@
+//! Applies the tenant's rewriting to the complete header of a submitted message.
+
+use message::Reply;
+use policy::{HeaderRewriteInput, PolicyResult, Refusal};
+
+use super::{MailClient, RefusedPart};
+use crate::append::IncomingMessage;
+use crate::header_repair::RepairedHeader;
+
+impl MailClient {
+    /// Rewrites `header` before it is forwarded. A refusal comes with its part, and with its label
+    /// for metrics and logs.
+    pub(super) fn rewrite_header(
+        &self,
+        incoming: &mut IncomingMessage,
+        header: &mut RepairedHeader,
+    ) -> Result<(), (Reply, RefusedPart, &'static str)> {
+        self.apply_rewriting(incoming, header).map_err(|refusal| {
+            if refusal.reply == Reply::author_not_owned() {
+                (refusal.reply(), RefusedPart::Author, "author")
+            } else {
+                (refusal.reply(), RefusedPart::Message, "header")
+            }
+        })
+    }
+
+    fn apply_rewriting(
+        &self,
+        incoming: &mut IncomingMessage,
+        header: &mut RepairedHeader,
+    ) -> PolicyResult {
+        let input = HeaderRewriteInput {
+            sender: &incoming.envelope().return_path,
+            hostname: &self.hostname,
+            block: header.block(),
+        };
+        let catalog = self.require_catalog()?;
+        let rewritten = policy::rewrite_header(&catalog, &self.policy_context(), input)?;
+        // With the oldest format, a slow client's first chunk can precede the end of its header.
+        if rewritten.hides_client && !incoming.hide_client() {
+            let reason = "the header arrived too slowly to hide the client's address";
+            return Err(Refusal::with_visible_reason(Reply::try_again(), reason));
+        }
+        if let Some(block) = rewritten.block {
+            incoming.replace_header(header, block);
+        }
+        Ok(())
+    }
+}
