@@ -155,8 +155,8 @@ async fn large_aliases_are_deferred_only_if_another_transaction_has_room() {
     };
     let long_name = "n".repeat(120);
     let aliases = [
-        alias("one", 30),
-        alias("two", 30),
+        alias("one", 40),
+        alias("two", 40),
         format!("{{name: {long_name}, to: [one]}}"),
     ];
     let world = start(SEND_OPTIONS, "", &aliases.join(", ")).await;
