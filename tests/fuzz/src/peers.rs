@@ -3,9 +3,12 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use message::{Envelope, Mailbox, ReversePath};
+use message::{Mailbox, ReversePath};
 use milter::limits::{HEADER_GROWTH_BYTES_MAX, REASON_BYTES_MAX, REPLY_LINES_MAX};
-use milter::{Message, MilterConversation, NextIoAction, SessionInfo, Verdict};
+use milter::{
+    ConversationState, EnvelopeChange, Message, MilterConversation, NextIoAction, SessionInfo,
+    Stage, Verdict,
+};
 use sasl::client::Credentials;
 use sasl::server::{CredentialCheck, ExchangeStep};
 use sasl::{Mechanism, ScramVerifier};
@@ -113,26 +116,29 @@ pub fn milter(input: &[u8]) -> bool {
     const SAMPLE_MESSAGE: &[u8] =
         b"From: ann@shop.example\r\nSubject: two\r\n\tlines\r\n\r\nhello\r\n";
     const BODY_BYTES_MAX: u64 = 4096;
-    let mut envelope = Envelope::new(ReversePath::Null);
-    let recipients = ["bob@else.example", "carol@else.example"];
-    envelope.recipients.extend(
-        recipients
-            .iter()
-            .flat_map(|text| Mailbox::parse(text, false)),
-    );
+    let recipient = Mailbox::parse("bob@else.example", false).expect("it is an address");
     let session = SessionInfo {
-        hostname: "mx.example",
-        listener: "smtp",
-        queue_id: "1",
+        hostname: "mx.example".into(),
+        listener: "smtp".into(),
         client: ([192, 0, 2, 1], 1025).into(),
         client_name: None,
-        helo: "client.example",
+        helo: "client.example".into(),
         tls: None,
         login: None,
-        envelope: &envelope,
+        sender: ReversePath::Null,
+        eight_bit: false,
+        smtputf8: false,
     };
     let message = Message::new(Bytes::from_static(SAMPLE_MESSAGE));
-    let mut conversation = MilterConversation::new(&session, &message, BODY_BYTES_MAX);
+    let content = Stage::Content {
+        queue_id: "1",
+        message: &message,
+        body_bytes_max: BODY_BYTES_MAX,
+    };
+    let recipient = Stage::Recipient(&recipient);
+    let mut stages = [recipient, recipient, content].into_iter();
+    let mut state = ConversationState::default();
+    let mut conversation = MilterConversation::new(&mut state, &session, Stage::Sender);
     let (mut packets, mut written) = (input.chunks(packet_size_for_input(input)), 0);
     let decision = loop {
         match conversation.next_action() {
@@ -142,6 +148,10 @@ pub fn milter(input: &[u8]) -> bool {
                 None => return false,
             },
             Ok(NextIoAction::Progress) => {}
+            Ok(NextIoAction::Continue) => {
+                let stage = stages.next().expect("the content ends with a verdict");
+                conversation = MilterConversation::new(&mut state, &session, stage);
+            }
             Ok(NextIoAction::Done(decision)) => break decision,
             Err(_) => return false,
         }
@@ -149,6 +159,14 @@ pub fn milter(input: &[u8]) -> bool {
         // than their names.
         assert!(written <= 32 * input.len() + 4096);
     };
+    for change in &decision.envelope_changes {
+        let text = match change {
+            EnvelopeChange::Sender(sender) => sender.to_string(),
+            EnvelopeChange::AddRecipient(recipient, dsn) => format!("{recipient}{}", dsn.original),
+            EnvelopeChange::DeleteRecipient(recipient) => recipient.to_string(),
+        };
+        assert!(!text.contains(['\r', '\n']));
+    }
     match &decision.verdict {
         Verdict::Refuse(reply) => {
             let wire = reply.to_bytes();

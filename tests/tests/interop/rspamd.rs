@@ -172,7 +172,7 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
     let mut accepted = Vec::new();
     for (id, attempts) in client.attempt_log.attempts() {
         for attempt in attempts {
-            let ran = attempt.ended < killed || attempt.started > back;
+            let ran = attempt.ended < killed || attempt.opened > back;
             match attempt.outcome {
                 SubmissionOutcome::Acked => accepted.push((id, ran)),
                 SubmissionOutcome::Refused(reply) if !ran && reply.starts_with("451 4.3.0") => {

@@ -23,7 +23,7 @@ pub(crate) struct InspectionPlan {
     pub verification: Option<Box<Verification>>,
     /// Header fields naming the block lists that list the client.
     pub block_list_fields: String,
-    pub milters: Vec<milter::MilterConfig>,
+    pub has_milters: bool,
 }
 
 /// State of a message under inspection.
@@ -100,7 +100,7 @@ impl IncomingMessage {
         // queue cannot store separately: they go into the first chunk but are known only at the
         // final dot.
         let buffers_whole_message =
-            !plan.milters.is_empty() || adds_fields && !self.supports_split_messages();
+            plan.has_milters || adds_fields && !self.supports_split_messages();
         self.inspection = Some(Box::new(MessageInspection {
             plan,
             buffered: Some(self.appender.buffer_budget.new_buffer()),

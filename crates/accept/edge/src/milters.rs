@@ -3,7 +3,11 @@
 
 use bytes::Bytes;
 use memchr::memmem;
-use milter::{Address, ChainResult, FailurePolicy, MilterConfig, SessionInfo};
+use message::Mailbox;
+use milter::{
+    Address, ChainResult, FailurePolicy, IdleConnections, MilterChain, MilterConfig, MilterRefusal,
+    MilterRun, SessionInfo,
+};
 use resource::{MilterAddress, MilterFailure, MilterSettings};
 
 use crate::forged_results;
@@ -13,6 +17,7 @@ use crate::outages::OutageTracker;
 #[derive(Debug, Default)]
 pub(crate) struct MilterRunner {
     outages: OutageTracker,
+    idle: IdleConnections,
 }
 
 /// Returns the milters that apply to a message, in order. `submitted` is true if the client may
@@ -42,16 +47,48 @@ pub(crate) fn applicable_milters(
 }
 
 impl MilterRunner {
-    /// Runs the milter chain. `bytes_max` limits the message size if a milter replaces the body.
-    pub async fn run_chain(
+    /// Connects to `milters` and asks them about the sender. The chain keeps a refusal.
+    pub async fn start_chain(
         &self,
-        chain: &[MilterConfig],
-        session: &SessionInfo<'_>,
+        milters: Vec<MilterConfig>,
+        session: SessionInfo,
+    ) -> Box<MilterChain> {
+        let mut chain = Box::new(MilterChain::new(milters, session, self.idle.clone()));
+        let _ = chain.check_sender().await;
+        self.record(chain.runs());
+        chain
+    }
+
+    /// See [`MilterChain::check_recipient`].
+    pub async fn check_recipient(
+        &self,
+        chain: &mut MilterChain,
+        recipient: &Mailbox,
+    ) -> Result<(), MilterRefusal> {
+        let recorded = chain.runs().len();
+        let checked = chain.check_recipient(recipient).await;
+        self.record(&chain.runs()[recorded..]);
+        checked
+    }
+
+    /// See [`MilterChain::check_content`].
+    pub async fn check_content(
+        &self,
+        chain: MilterChain,
+        queue_id: &str,
+        recipients: &[Mailbox],
         content: Bytes,
         bytes_max: u64,
     ) -> ChainResult {
-        let filtered = milter::run_milter_chain(chain, session, content, bytes_max).await;
-        for run in &filtered.runs {
+        let recorded = chain.runs().len();
+        let filtered = chain.check_content(queue_id, recipients, content, bytes_max);
+        let filtered = filtered.await;
+        self.record(&filtered.runs[recorded..]);
+        filtered
+    }
+
+    fn record(&self, runs: &[MilterRun]) {
+        for run in runs {
             let milter = run.name.as_str();
             metrics::counter!("postroad_milter_verdicts_total", "milter" => milter.to_owned(), "verdict" => run.metric_label())
                 .increment(1);
@@ -67,7 +104,6 @@ impl MilterRunner {
                 _ => {}
             }
         }
-        filtered
     }
 }
 

@@ -1,62 +1,169 @@
-//! Runs a chain of milters: handles sockets and deadlines, and combines the verdicts.
-
-use std::io::ErrorKind;
+//! Takes a transaction through a chain of milters, and combines their verdicts.
 
 use bytes::Bytes;
-use message::Reply;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::time::{Instant, timeout_at};
+use message::{Mailbox, Reply};
+use tokio::time::Instant;
 
-use crate::conversation::{MilterConversation, MilterDecision, NextIoAction};
+use crate::conversation::{MilterDecision, Stage};
+use crate::idle::IdleConnections;
 use crate::limits::CHAIN_TIME_MAX;
 use crate::message::Message;
+use crate::session::{Answer, MilterSession, Question};
 use crate::types::{
-    Address, ChainResult, Error, FailurePolicy, MilterConfig, MilterRun, SessionInfo, Verdict,
+    ChainResult, Error, FailurePolicy, MilterConfig, MilterRefusal, MilterRun, SessionInfo, Verdict,
 };
 
-/// Read buffer size in bytes, enough for all changes to a typical header.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// The milters of one transaction, which are asked in order at each stage. A refusal or discard of
+/// the message ends the chain, but a hold does not. Each call takes at most [`CHAIN_TIME_MAX`].
+/// Dropping the chain aborts the transaction at the milters.
+#[derive(Debug)]
+pub struct MilterChain {
+    session: SessionInfo,
+    idle: IdleConnections,
+    /// The milters that have not given their verdict yet.
+    pending: Vec<MilterSession>,
+    verdict: Verdict,
+    runs: Vec<MilterRun>,
+}
 
-/// Replays the SMTP session to each milter in turn; each sees the changes of the earlier ones. A
-/// rejection or discard ends the chain, but a hold does not. Takes at most [`CHAIN_TIME_MAX`].
-///
-/// `content` must use CRLF and omit this relay's `Received` field, which filters do not expect.
-/// `bytes_max` limits the size of a replacement body.
-pub async fn run_milter_chain(
-    chain: &[MilterConfig],
-    session: &SessionInfo<'_>,
-    content: Bytes,
-    bytes_max: u64,
-) -> ChainResult {
-    let end = Instant::now() + CHAIN_TIME_MAX;
-    let mut filtered = ChainResult {
-        verdict: Verdict::Accept,
-        message: Message::new(content),
-        changed: false,
-        runs: Vec::with_capacity(chain.len()),
-    };
-    for milter in chain {
-        let began = Instant::now();
-        let conversation = MilterConversation::new(session, &filtered.message, bytes_max);
-        let decision = run_milter(milter, conversation, MilterDeadline::new(milter, end)).await;
-        let result = decision.and_then(|decision| filtered.apply_decision(decision, bytes_max));
-        let verdict = effective_verdict(milter, &result);
-        filtered.runs.push(MilterRun {
-            name: milter.name.clone(),
-            elapsed: began.elapsed(),
+impl MilterChain {
+    /// Creates a chain without connecting.
+    pub fn new(
+        milters: Vec<MilterConfig>,
+        session: SessionInfo,
+        idle: IdleConnections,
+    ) -> MilterChain {
+        MilterChain {
+            session,
+            idle,
+            pending: milters.into_iter().map(MilterSession::new).collect(),
+            verdict: Verdict::Accept,
+            runs: Vec::new(),
+        }
+    }
+
+    /// Returns whether any milter still wants to see the transaction.
+    pub fn has_pending_milters(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Returns the milters that have given their verdict or failed, in that order.
+    pub fn runs(&self) -> &[MilterRun] {
+        &self.runs
+    }
+
+    /// Returns the refusal of the whole message, if there has been one.
+    pub fn refusal(&self) -> Option<MilterRefusal> {
+        let (Verdict::Refuse(reply), Some(run)) = (&self.verdict, self.runs.last()) else {
+            return None;
+        };
+        Some(MilterRefusal {
+            milter: run.name.clone(),
+            reply: reply.clone(),
+        })
+    }
+
+    /// Connects, and asks about the client, its HELO name and the sender.
+    ///
+    /// # Errors
+    /// Fails if the message is refused.
+    pub async fn check_sender(&mut self) -> Result<(), MilterRefusal> {
+        self.check_command(Stage::Sender).await
+    }
+
+    /// Asks about one recipient.
+    ///
+    /// # Errors
+    /// Fails if the recipient is refused, or the whole message: see [`MilterChain::refusal`].
+    pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<(), MilterRefusal> {
+        self.check_command(Stage::Recipient(recipient)).await
+    }
+
+    async fn check_command(&mut self, stage: Stage<'_>) -> Result<(), MilterRefusal> {
+        let chain_deadline = Instant::now() + CHAIN_TIME_MAX;
+        let mut index = 0;
+        while let Some(milter) = self.pending.get_mut(index) {
+            let question = Question {
+                session: &self.session,
+                recipients: &[],
+                stage,
+                chain_deadline,
+            };
+            match milter.ask(question, &self.idle).await {
+                Ok(Answer::Continue) => index += 1,
+                Ok(Answer::RefuseRecipient(reply)) => {
+                    let milter = milter.config.name.clone();
+                    return Err(MilterRefusal { milter, reply });
+                }
+                Ok(Answer::Final(decision)) => self.finish_milter(index, Ok(decision.verdict)),
+                Err(error) => self.finish_milter(index, Err(error)),
+            }
+        }
+        self.refusal().map_or(Ok(()), Err)
+    }
+
+    /// Passes the content to each milter in turn. Each sees the earlier ones' changes to the
+    /// content, but not to the envelope. `recipients` are those that the client was told are
+    /// accepted.
+    ///
+    /// `content` must use CRLF and omit this relay's `Received` field, which filters do not expect.
+    /// `bytes_max` limits the size of a replacement body.
+    pub async fn check_content(
+        mut self,
+        queue_id: &str,
+        recipients: &[Mailbox],
+        content: Bytes,
+        bytes_max: u64,
+    ) -> ChainResult {
+        let chain_deadline = Instant::now() + CHAIN_TIME_MAX;
+        let mut filtered = ChainResult {
+            verdict: Verdict::Accept,
+            message: Message::new(content),
+            changed: false,
+            envelope_changes: Vec::new(),
+            runs: Vec::new(),
+        };
+        while let Some(milter) = self.pending.first_mut() {
+            let question = Question {
+                session: &self.session,
+                recipients,
+                stage: Stage::Content {
+                    queue_id,
+                    message: &filtered.message,
+                    body_bytes_max: bytes_max,
+                },
+                chain_deadline,
+            };
+            let answer = milter.ask(question, &self.idle).await;
+            let result = answer.and_then(|answer| match answer {
+                Answer::Final(decision) => filtered.apply_decision(decision, bytes_max),
+                // This should not happen: the content stage ends only with a decision.
+                Answer::Continue | Answer::RefuseRecipient(_) => Err(Error::Protocol("no verdict")),
+            });
+            self.finish_milter(0, result);
+        }
+        (filtered.verdict, filtered.runs) = (self.verdict, self.runs);
+        filtered
+    }
+
+    /// Records the result of the pending milter at `index`, which is not asked again.
+    fn finish_milter(&mut self, index: usize, result: Result<Verdict, Error>) {
+        let milter = self.pending.remove(index);
+        let verdict = effective_verdict(&milter.config, &result);
+        self.runs.push(MilterRun {
+            name: milter.config.name,
+            elapsed: milter.elapsed,
             result,
         });
         match verdict {
-            Verdict::Hold(_) if filtered.verdict == Verdict::Accept => filtered.verdict = verdict,
+            Verdict::Hold(_) if self.verdict == Verdict::Accept => self.verdict = verdict,
             Verdict::Accept | Verdict::Hold(_) => {}
             Verdict::Refuse(_) | Verdict::Discard => {
-                filtered.verdict = verdict;
-                break;
+                self.verdict = verdict;
+                self.pending.clear();
             }
         }
     }
-    filtered
 }
 
 impl ChainResult {
@@ -65,16 +172,16 @@ impl ChainResult {
         decision: MilterDecision,
         bytes_max: u64,
     ) -> Result<Verdict, Error> {
-        if decision.changes.is_empty() {
-            return Ok(decision.verdict);
+        if !decision.changes.is_empty() {
+            let message = self.message.apply_changes(&decision.changes)?;
+            // Normalizing line endings can make the body longer than the milter sent it.
+            let body_bytes = message.body().len();
+            if body_bytes as u64 > bytes_max && body_bytes > self.message.body().len() {
+                return Err(Error::TooLarge("a body", bytes_max));
+            }
+            (self.message, self.changed) = (message, true);
         }
-        let message = self.message.apply_changes(&decision.changes)?;
-        // Normalizing line endings can make the body longer than the milter sent it.
-        let body_bytes = message.body().len();
-        if body_bytes as u64 > bytes_max && body_bytes > self.message.body().len() {
-            return Err(Error::TooLarge("a body", bytes_max));
-        }
-        (self.message, self.changed) = (message, true);
+        self.envelope_changes.extend(decision.envelope_changes);
         Ok(decision.verdict)
     }
 }
@@ -91,103 +198,5 @@ fn effective_verdict(milter: &MilterConfig, result: &Result<Verdict, Error>) -> 
         (Err(_), FailurePolicy::Reject) => Verdict::Refuse(Reply::filter_failed()),
         (Err(_), FailurePolicy::Accept) => Verdict::Accept,
         (Err(_), FailurePolicy::Hold) => Verdict::Hold(format!("milter {name} failed")),
-    }
-}
-
-/// The time by which one milter must respond. A progress packet from the milter restarts the
-/// timeout, up to the deadline of the whole milter chain.
-struct MilterDeadline<'a> {
-    milter: &'a MilterConfig,
-    began: Instant,
-    due: Instant,
-    /// The deadline of the whole chain.
-    chain_deadline: Instant,
-}
-
-impl MilterDeadline<'_> {
-    fn new(milter: &MilterConfig, end: Instant) -> MilterDeadline<'_> {
-        let began = Instant::now();
-        let mut deadline = MilterDeadline {
-            milter,
-            began,
-            due: began,
-            chain_deadline: end,
-        };
-        deadline.restart();
-        deadline
-    }
-
-    fn restart(&mut self) {
-        let timeout = self.milter.timeout.min(CHAIN_TIME_MAX);
-        self.due = self.chain_deadline.min(Instant::now() + timeout);
-    }
-
-    async fn run_with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        let late = || Error::TimedOut(self.began.elapsed());
-        // Check the deadline first, because `timeout_at` never interrupts work that is immediately
-        // ready, such as reading from a milter that sends without pause.
-        if Instant::now() >= self.due {
-            return Err(late());
-        }
-        timeout_at(self.due, work).await.map_err(|_| late())
-    }
-}
-
-async fn run_milter(
-    milter: &MilterConfig,
-    conversation: MilterConversation<'_>,
-    deadline: MilterDeadline<'_>,
-) -> Result<MilterDecision, Error> {
-    let unreached = |error| Error::Connect(milter.address.clone(), error);
-    match &milter.address {
-        Address::Tcp(address) => {
-            let socket = deadline
-                .run_with_timeout(TcpStream::connect(address.as_str()))
-                .await;
-            let socket = socket.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-            let socket = socket.map_err(unreached)?;
-            // Disable Nagle's algorithm, because writes are already batched. Ignore a failure,
-            // which only costs speed.
-            let _ = socket.set_nodelay(true);
-            drive_conversation(socket, conversation, deadline).await
-        }
-        Address::Unix(path) => {
-            let socket = deadline.run_with_timeout(UnixStream::connect(path)).await?;
-            drive_conversation(socket.map_err(unreached)?, conversation, deadline).await
-        }
-    }
-}
-
-async fn drive_conversation(
-    mut socket: impl AsyncRead + AsyncWrite + Unpin,
-    mut conversation: MilterConversation<'_>,
-    mut deadline: MilterDeadline<'_>,
-) -> Result<MilterDecision, Error> {
-    let mut buffer = Vec::with_capacity(READ_BUFFER_BYTES);
-    loop {
-        match conversation.next_action()? {
-            NextIoAction::Write(bytes) => {
-                let written = deadline.run_with_timeout(socket.write_all(&bytes)).await?;
-                written.map_err(Error::Broken)?;
-            }
-            NextIoAction::Read => {
-                buffer.clear();
-                let read = deadline
-                    .run_with_timeout(socket.read_buf(&mut buffer))
-                    .await?;
-                if read.map_err(Error::Broken)? == 0 {
-                    return Err(conversation.error_for_closed_connection());
-                }
-                conversation.feed(&buffer);
-            }
-            NextIoAction::Progress => deadline.restart(),
-            NextIoAction::Done(decision) => {
-                // The verdict stands even if sending QUIT fails.
-                let _ = deadline
-                    .run_with_timeout(socket.write_all(MilterConversation::QUIT_PACKET))
-                    .await;
-                return Ok(decision);
-            }
-        }
     }
 }

@@ -2,10 +2,21 @@
 
 use std::time::Duration;
 
-/// Total timeout of all milters for one message, even if they report progress. An SMTP client waits
-/// ten minutes for the reply (RFC 5321 4.5.3.2.6), and writing to the queue needs part of that
-/// time.
+/// Total timeout of all milters for one SMTP command or for the content, even if they report
+/// progress. A client waits five minutes for the reply to a command, and ten for the reply to the
+/// content (RFC 5321 4.5.3.2), of which writing to the queue needs a part.
 pub const CHAIN_TIME_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Maximum connections to one milter that wait for their clients. libmilter needs a thread and a
+/// file descriptor for each, and often has only 1,024 descriptors for all edge nodes.
+pub const IDLE_CONNECTIONS_MAX: usize = 256;
+
+/// Maximum idle time of a connection that is used again. Load balancers and NAT gateways silently
+/// drop connections after as little as four minutes, which would look like a milter that times out.
+pub const IDLE_TIME_MAX: Duration = Duration::from_secs(3 * 60);
+
+/// Maximum envelope changes by one milter. Enough to replace the sender and every recipient.
+pub const ENVELOPE_CHANGES_MAX: usize = 2 * message::limits::RECIPIENTS_PER_MESSAGE_MAX + 1;
 
 /// Maximum body bytes per packet to a milter: libmilter's limit unless more is negotiated.
 pub const BODY_PACKET_BYTES_MAX: usize = 65_535;

@@ -1,7 +1,6 @@
 //! Milter macros: named values sent before a step, using Sendmail's names.
 
-use message::Mailbox;
-
+use crate::conversation::Stage;
 use crate::packet;
 use crate::types::SessionInfo;
 
@@ -18,6 +17,15 @@ pub(crate) enum MacroStage {
 }
 
 impl MacroStage {
+    /// Returns the first protocol version that has macros at this stage.
+    pub fn first_version(self) -> u32 {
+        match self {
+            MacroStage::EndOfHeader => 6,
+            MacroStage::Data => 4,
+            _ => 2,
+        }
+    }
+
     /// Returns the macros sent to a milter that requests none.
     pub fn default_macros(self) -> &'static str {
         match self {
@@ -25,8 +33,8 @@ impl MacroStage {
                 "j v _ {daemon_name} {client_addr} {client_port} {client_name} {client_ptr} {client_resolve}"
             }
             MacroStage::Helo => "{tls_version} {cipher}",
-            MacroStage::Mail => "i {auth_authen} {auth_type} {mail_addr} {mail_host} {mail_mailer}",
-            MacroStage::Rcpt => "i {rcpt_addr} {rcpt_host} {rcpt_mailer}",
+            MacroStage::Mail => "{auth_authen} {auth_type} {mail_addr} {mail_host} {mail_mailer}",
+            MacroStage::Rcpt => "{rcpt_addr} {rcpt_host} {rcpt_mailer}",
             MacroStage::Data | MacroStage::EndOfHeader | MacroStage::End => "i",
         }
     }
@@ -38,14 +46,14 @@ pub(crate) fn write(
     out: &mut Vec<u8>,
     letter: u8,
     names: &str,
-    session: &SessionInfo<'_>,
-    recipient: Option<&Mailbox>,
+    session: &SessionInfo,
+    stage: Stage<'_>,
 ) {
     let mut known: Vec<(&str, String)> = Vec::new();
     for name in names.split([' ', ',', '\t']) {
         let bare = name.strip_prefix('{').and_then(|n| n.strip_suffix('}'));
         if known.iter().all(|(other, _)| *other != name)
-            && let Some(value) = macro_value(bare.unwrap_or(name), session, recipient)
+            && let Some(value) = macro_value(bare.unwrap_or(name), session, stage)
         {
             known.push((name, value));
         }
@@ -62,27 +70,30 @@ pub(crate) fn write(
     });
 }
 
-fn macro_value(
-    name: &str,
-    session: &SessionInfo<'_>,
-    recipient: Option<&Mailbox>,
-) -> Option<String> {
-    let sender = session.envelope.return_path.mailbox();
-    let client_name = session.client_name.unwrap_or("unknown");
+fn macro_value(name: &str, session: &SessionInfo, stage: Stage<'_>) -> Option<String> {
+    let (recipient, queue_id) = match stage {
+        Stage::Sender => (None, None),
+        Stage::Recipient(recipient) => (Some(recipient), None),
+        Stage::Content { queue_id, .. } => (None, Some(queue_id)),
+    };
+    let sender = session.sender.mailbox();
+    let client_name = session.client_name.as_deref().unwrap_or("unknown");
     Some(match name {
-        "j" => session.hostname.into(),
+        "j" => session.hostname.clone(),
         "v" => "Postroad".into(),
-        "i" => session.queue_id.into(),
+        "i" => queue_id?.into(),
         "_" => format!("{client_name} [{}]", session.client.ip()),
-        "daemon_name" => session.listener.into(),
+        "daemon_name" => session.listener.clone(),
         "client_addr" => session.client.ip().to_string(),
         "client_port" => session.client.port().to_string(),
         "client_name" | "client_ptr" => client_name.into(),
-        "client_resolve" => session.client_name.and(Some("OK"))?.into(),
-        "tls_version" => session.tls?.0.into(),
-        "cipher" => session.tls?.1.into(),
-        "auth_authen" => session.login?.0.into(),
-        "auth_type" => Some(session.login?.1).filter(|it| !it.is_empty())?.into(),
+        "client_resolve" => session.client_name.as_ref().and(Some("OK"))?.into(),
+        "tls_version" => session.tls.as_ref()?.0.clone(),
+        "cipher" => session.tls.as_ref()?.1.clone(),
+        "auth_authen" => session.login.as_ref()?.0.clone(),
+        "auth_type" => Some(&session.login.as_ref()?.1)
+            .filter(|it| !it.is_empty())?
+            .clone(),
         "mail_addr" => sender.map(String::from).unwrap_or_default(),
         "mail_host" => sender?.host().to_string(),
         "mail_mailer" => "smtp".into(),

@@ -4,6 +4,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
+use crate::envelope::EnvelopeChange;
 use crate::limits::PACKET_BYTES_MAX;
 use crate::message::MessageChange;
 use crate::types::Error;
@@ -12,12 +13,23 @@ use crate::types::Error;
 pub(crate) mod action {
     const ADD_HEADERS: u32 = 0x01;
     const CHANGE_BODY: u32 = 0x02;
+    const ADD_RECIPIENT: u32 = 0x04;
+    const DELETE_RECIPIENT: u32 = 0x08;
     const CHANGE_HEADERS: u32 = 0x10;
     const QUARANTINE: u32 = 0x20;
+    const CHANGE_SENDER: u32 = 0x40;
+    const ADD_RECIPIENT_WITH_PARAMETERS: u32 = 0x80;
     const SET_MACROS: u32 = 0x100;
-    /// The actions offered to a milter: all that do not change the envelope.
-    pub const OFFERED_FLAGS: u32 =
-        ADD_HEADERS | CHANGE_BODY | CHANGE_HEADERS | QUARANTINE | SET_MACROS;
+    /// The actions offered to a milter: all of version 6.
+    pub const OFFERED_FLAGS: u32 = ADD_HEADERS
+        | CHANGE_BODY
+        | ADD_RECIPIENT
+        | DELETE_RECIPIENT
+        | CHANGE_HEADERS
+        | QUARANTINE
+        | CHANGE_SENDER
+        | ADD_RECIPIENT_WITH_PARAMETERS
+        | SET_MACROS;
 }
 
 /// Protocol flags, with which a milter opts out of steps and replies.
@@ -93,6 +105,8 @@ pub(crate) enum Response {
     Header(MessageChange),
     /// A chunk of the replacement body.
     Body(Bytes),
+    /// A change to the envelope, or `None` for one that can have no effect.
+    Envelope(Option<EnvelopeChange>),
 }
 
 /// Removes the next packet from `input` and returns it with its size in bytes, or `None` if it is
@@ -176,9 +190,13 @@ fn parse(letter: u8, mut data: PacketReader) -> Result<Response, Error> {
             })
         }
         b'b' => Response::Body(data.0),
-        b'+' | b'2' => return Err(Error::NotOffered("add a recipient")),
-        b'-' => return Err(Error::NotOffered("delete a recipient")),
-        b'e' => return Err(Error::NotOffered("change the sender")),
+        b'+' | b'2' => {
+            let (path, parameters) = (data.read_string()?, data.read_final_string());
+            Response::Envelope(Some(EnvelopeChange::parse_addition(&path, &parameters)?))
+        }
+        b'-' => Response::Envelope(EnvelopeChange::parse_deletion(&data.read_string()?)),
+        // ESMTP parameters may follow the sender. Those of the client stay in effect.
+        b'e' => Response::Envelope(Some(EnvelopeChange::parse_sender(&data.read_string()?)?)),
         _ => return Err(Error::Protocol("an unknown packet type")),
     })
 }

@@ -41,13 +41,13 @@ pub(crate) fn parse_rejection_reply(raw: &[u8]) -> Result<Reply, Error> {
     Ok(Reply::new(code, enhanced.or(default_reply.enhanced), text))
 }
 
-/// Truncates and sanitizes a quarantine reason.
+/// Truncates and sanitizes a quarantine reason, or a name or address for an error message.
 pub(crate) fn sanitize_reason(raw: &[u8]) -> String {
     to_printable_ascii(&raw[..raw.len().min(REASON_BYTES_MAX)])
 }
 
 /// Converts text to printable ASCII, as replies require (RFC 5321 section 4.2).
-pub(crate) fn to_printable_ascii(raw: &[u8]) -> String {
+fn to_printable_ascii(raw: &[u8]) -> String {
     let shown = |byte: &u8| match *byte {
         byte if byte.is_ascii_control() => ' ',
         byte if byte.is_ascii() => char::from(byte),

@@ -6,12 +6,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use message::{Envelope, Reply};
+use message::{Reply, ReversePath};
 
+use crate::envelope::EnvelopeChange;
 use crate::message::Message;
 
 /// Where a milter listens.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Address {
     /// `host:port`; a name is looked up by the system's resolver.
     Tcp(String),
@@ -61,31 +62,33 @@ pub struct MilterConfig {
     pub address: Address,
     /// What to do if the milter gives no verdict.
     pub on_failure: FailurePolicy,
-    /// Timeout for the whole conversation, including connecting. Each progress packet restarts it.
+    /// Timeout for connecting, and for each [`crate::Stage`]. A progress packet restarts it.
     pub timeout: Duration,
 }
 
-/// Details of the SMTP session in which a message arrived.
-#[derive(Clone, Copy, Debug)]
-pub struct SessionInfo<'a> {
+/// Details of an SMTP session, and the MAIL command that starts a transaction in it.
+#[derive(Clone, Debug)]
+pub struct SessionInfo {
     /// This server's host name.
-    pub hostname: &'a str,
+    pub hostname: String,
     /// The name of the listener that the client connected to.
-    pub listener: &'a str,
-    /// The id of the message.
-    pub queue_id: &'a str,
+    pub listener: String,
     /// The client's address; port 0 if that is not known.
     pub client: SocketAddr,
     /// The client's forward-confirmed reverse DNS name, if known.
-    pub client_name: Option<&'a str>,
+    pub client_name: Option<String>,
     /// The client's HELO name.
-    pub helo: &'a str,
+    pub helo: String,
     /// The TLS version and cipher.
-    pub tls: Option<(&'a str, &'a str)>,
+    pub tls: Option<(String, String)>,
     /// The authenticated user name and SASL mechanism. The mechanism may be empty.
-    pub login: Option<(&'a str, &'a str)>,
-    /// The sender and recipients.
-    pub envelope: &'a Envelope,
+    pub login: Option<(String, String)>,
+    /// The envelope sender.
+    pub sender: ReversePath,
+    /// Whether the client declared BODY=8BITMIME.
+    pub eight_bit: bool,
+    /// Whether the client declared SMTPUTF8.
+    pub smtputf8: bool,
 }
 
 /// The action to take for a message.
@@ -101,6 +104,15 @@ pub enum Verdict {
     Discard,
 }
 
+/// The refusal of a command by a milter, or by its failure policy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MilterRefusal {
+    /// The milter's name.
+    pub milter: String,
+    /// The 4xx or 5xx reply for the client.
+    pub reply: Reply,
+}
+
 /// The result of running a milter chain.
 #[derive(Debug)]
 pub struct ChainResult {
@@ -108,8 +120,10 @@ pub struct ChainResult {
     pub verdict: Verdict,
     /// The message, with the changes of every milter that accepted or quarantined it.
     pub message: Message,
-    /// Whether any milter changed the message.
+    /// Whether any milter changed the content.
     pub changed: bool,
+    /// The changes to the sender and the recipients, to be applied in order.
+    pub envelope_changes: Vec<EnvelopeChange>,
     /// One entry per milter that ran.
     pub runs: Vec<MilterRun>,
 }
@@ -119,7 +133,7 @@ pub struct ChainResult {
 pub struct MilterRun {
     /// The milter's name.
     pub name: String,
-    /// How long the milter took.
+    /// How long the milter took, in all stages together.
     pub elapsed: Duration,
     /// The milter's verdict, or why it failed.
     pub result: Result<Verdict, Error>,
@@ -156,9 +170,7 @@ pub enum Error {
     Closed,
     /// The milter closed the connection during negotiation, as libmilter does when a filter needs
     /// an action that is not offered.
-    #[error(
-        "the milter closed the connection during negotiation; see the milter's log, and disable any milter options that change the sender or recipients"
-    )]
+    #[error("the milter closed the connection during negotiation; see the milter's log")]
     NotNegotiated,
     /// The milter timed out.
     #[error("the milter timed out after {0:.1?}; check the milter's load, or raise its timeout")]
@@ -177,12 +189,15 @@ pub enum Error {
     /// The milter exceeded a size limit.
     #[error("the milter sent {0} of more than {1} bytes; check the milter's configuration")]
     TooLarge(&'static str, u64),
-    /// The milter tried to change the envelope.
+    /// The milter sent an invalid sender or recipient.
     #[error(
-        "the milter tried to {0}, which is not supported; disable that action in the milter's \
-         configuration"
+        "the milter sent an invalid {0} \"{1}\"; configure the milter to send a complete address, \
+         such as ann@example.com"
     )]
-    NotOffered(&'static str),
+    Address(&'static str, String),
+    /// The milter exceeded the limit on envelope changes.
+    #[error("the milter sent more than {0} envelope changes; check the milter's configuration")]
+    TooManyChanges(usize),
     /// The milter sent an invalid header field name.
     #[error("the milter sent an invalid header name \"{0}\"; check the milter's configuration")]
     FieldName(String),

@@ -39,6 +39,8 @@ pub enum SubmissionOutcome {
 /// One attempt to submit a message.
 #[derive(Clone, Debug)]
 pub struct SubmissionAttempt {
+    /// When the attempt began, before its first command.
+    pub opened: Instant,
     /// When the final dot was sent, or the start of the attempt if it was not.
     pub started: Instant,
     /// When the attempt ended.
@@ -65,6 +67,7 @@ impl AttemptLog {
     fn record_attempt(
         &self,
         id: u64,
+        opened: Instant,
         begun: Instant,
         outcome: SubmissionOutcome,
         queued_as: Option<String>,
@@ -72,6 +75,7 @@ impl AttemptLog {
         let acked = outcome == SubmissionOutcome::Acked;
         let ended = Instant::now();
         let attempt = SubmissionAttempt {
+            opened,
             started: begun,
             ended,
             outcome,
@@ -333,7 +337,8 @@ impl SenderTask {
         id: u64,
         message: &[u8],
     ) -> Option<Option<EdgeConnection>> {
-        let mut begun = Instant::now();
+        let opened = Instant::now();
+        let mut begun = opened;
         let mut dot_sent = false;
         let attempt = async {
             let mut connection = match open {
@@ -369,7 +374,7 @@ impl SenderTask {
         };
         let acked = outcome == SubmissionOutcome::Acked;
         self.attempt_log
-            .record_attempt(id, begun, outcome, queued_as);
+            .record_attempt(id, opened, begun, outcome, queued_as);
         acked.then(|| connection.filter(EdgeConnection::is_reusable))
     }
 

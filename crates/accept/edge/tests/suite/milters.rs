@@ -6,6 +6,7 @@ use futures::future::join_all;
 
 use crate::world::border::*;
 use crate::world::milter::{FakeMilter, MilterHealth};
+use crate::world::{SmtpTestClient, catalog};
 
 const RECIPIENTS: &[&str] = &["a@inbound.example", "b@off.example"];
 
@@ -15,6 +16,216 @@ fn message_with_subject(subject: &str) -> String {
 
 fn hold_reasons(stored: &StoredMessage) -> Vec<&str> {
     stored.facts.items.iter().map(|item| &*item.hold).collect()
+}
+
+/// Returns the stored recipients, sorted, each with the tenant that it is queued for.
+fn queued_recipients(stored: &StoredMessage) -> Vec<String> {
+    let mut all = Vec::new();
+    for item in &stored.facts.items {
+        let owner = item.owner.as_ref();
+        let tenant = owner.map_or(&stored.facts.tenant, |owner| &owner.tenant);
+        let recipients = item.recipients.iter();
+        all.extend(recipients.map(|it| format!("{} {tenant}", it.address)));
+    }
+    all.sort();
+    all
+}
+
+/// Runs a transaction up to its first refusal, and returns the last reply.
+async fn send_until_refused(client: &mut SmtpTestClient, content: &str) -> String {
+    let mut commands = vec![format!("MAIL FROM:<{BANK_SENDER}>")];
+    commands.extend(RECIPIENTS.iter().map(|to| format!("RCPT TO:<{to}>")));
+    commands.push("DATA".into());
+    for command in commands {
+        let reply = client.send_command(&command).await;
+        if !reply.starts_with(['2', '3']) {
+            client.send_command("RSET").await;
+            return reply;
+        }
+    }
+    client.send_command(&format!("{content}.")).await
+}
+
+/// Starts an edge whose domain lists.example has an alias and no other recipients.
+async fn start_with_alias(milter: &FakeMilter) -> InboundFixture {
+    let fixture = InboundFixture::new("").await;
+    let config = inbound_config_yaml(&milter.edge_pool_milters_yaml(""))
+        + "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
+           metadata: {name: lists, namespace: other}\n\
+           spec: {domain: lists.example, inbound: {recipients: {mode: List, list: [ann]}},\n  \
+           aliases: {entries: [{name: team, to: [x@inbound.example, y@inbound.example]}]}}\n";
+    fixture.world.catalog.send_replace(catalog(&config));
+    fixture
+}
+
+#[tokio::test]
+async fn a_refused_sender_or_recipient_gets_its_own_reply() {
+    let milter = FakeMilter::start().await;
+    let fixture = start_with_alias(&milter).await;
+    let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
+    let pipelined = [
+        ("MAIL FROM:<gone@bank.example>", "550 5.1.1 no such mailbox"),
+        ("MAIL FROM:<ceo@bank.example> BODY=8BITMIME", "250 "),
+        (
+            "RCPT TO:<gone@inbound.example>",
+            "550 5.1.1 no such mailbox",
+        ),
+        ("RCPT TO:<bob@inbound.example>", "250 "),
+        ("RCPT TO:<grey@inbound.example>", "451 4.7.1"),
+        ("RCPT TO:<relay@else.example>", "5"),
+        ("RCPT TO:<team@lists.example>", "250 "),
+        ("DATA", "354 "),
+    ];
+    let commands = pipelined.map(|(command, _)| format!("{command}\r\n"));
+    client.send(commands.concat().as_bytes()).await;
+    for (command, expected) in pipelined {
+        let reply = client.read_reply().await;
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
+    let stored = fixture.stored_message(&client.send_command(&format!("{BANK_MESSAGE}.")).await);
+    let expected = ["bob", "x", "y"].map(|name| format!("{name}@inbound.example other"));
+    assert_eq!(queued_recipients(&stored), expected);
+    let transcript = milter.transcripts().pop().unwrap();
+    assert!(transcript.contains("M<ceo@bank.example>|BODY=8BITMIME|"));
+    assert!(transcript.contains("R<team@lists.example>|"));
+    assert!(!transcript.contains("relay@") && !transcript.contains("x@inbound"));
+}
+
+#[tokio::test]
+async fn an_early_discard_drops_only_that_message() {
+    let milter = FakeMilter::start().await;
+    let fixture = InboundFixture::new(&milter.edge_pool_milters_yaml("")).await;
+    let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
+    for (from, to, queued) in [
+        ("trap@bank.example", "b@inbound.example", 0),
+        (BANK_SENDER, "trap@inbound.example", 0),
+        (BANK_SENDER, "b@inbound.example", 1),
+    ] {
+        let to = ["a@inbound.example", to];
+        let reply = client.send_mail(from, &to, BANK_MESSAGE.as_bytes()).await;
+        assert!(reply.starts_with("250 "), "{reply}");
+        assert_eq!(fixture.queued_count(), queued);
+    }
+}
+
+#[tokio::test]
+async fn rset_and_disconnect_abort_the_transaction() {
+    let milter = FakeMilter::start().await;
+    let fixture = InboundFixture::new(&milter.edge_pool_milters_yaml("")).await;
+    let wait_for_aborts = async |count| {
+        let poll = async {
+            while milter.transcripts().len() < count {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        let aborted = tokio::time::timeout(Duration::from_secs(30), poll).await;
+        aborted.expect("the milter gets an abort");
+        assert!(milter.transcripts()[count - 1].ends_with("\nA\n"));
+    };
+    let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
+    client.send_command("MAIL FROM:<>").await;
+    client.send_command("RSET").await;
+    wait_for_aborts(1).await;
+    client.begin_data(BANK_SENDER, RECIPIENTS).await;
+    drop(client);
+    wait_for_aborts(2).await;
+}
+
+#[tokio::test]
+async fn earlier_replies_are_sent_while_a_milter_is_slow() {
+    let milter = FakeMilter::start().await;
+    let pool = milter.edge_pool_milters_yaml(", timeoutSeconds: 300");
+    let fixture = InboundFixture::new(&pool).await;
+    let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
+    for command in ["MAIL FROM:<>", "RCPT TO:<a@inbound.example>"] {
+        milter.health.send_replace(MilterHealth::Frozen);
+        let reply = client.send_command(&format!("VRFY a\r\n{command}")).await;
+        assert!(reply.starts_with("252 "), "{reply}");
+        milter.health.send_replace(MilterHealth::Healthy);
+        assert!(client.read_reply().await.starts_with("250 "));
+    }
+}
+
+#[tokio::test]
+async fn a_changed_sender_is_stored_with_the_original_in_the_same_tenant() {
+    let milter = FakeMilter::start().await;
+    let fixture = InboundFixture::new(&milter.edge_pool_milters_yaml("")).await;
+    for (client, new, original, tenant) in [
+        (
+            BANK_SERVER_IP,
+            "SRS0=ab=XY=bank.example=ceo@inbound.example",
+            BANK_SENDER,
+            "other",
+        ),
+        (BANK_SERVER_IP, "a@client.example", BANK_SENDER, "other"),
+        (
+            SUBMITTER_IP,
+            "a@inbound.example",
+            "a@client.example",
+            "default",
+        ),
+        (SUBMITTER_IP, "", "a@client.example", "default"),
+    ] {
+        let to = if client == SUBMITTER_IP {
+            "b@else.example"
+        } else {
+            "b@inbound.example"
+        };
+        let content = message_with_subject(&format!("envelope e<{new}>"));
+        let stored = fixture
+            .send_and_assert_accepted(client, &[to], &content)
+            .await;
+        assert_eq!(stored.facts.return_path, new);
+        assert_eq!(stored.facts.original_sender, original);
+        assert_eq!(queued_recipients(&stored), [format!("{to} {tenant}")]);
+    }
+}
+
+#[tokio::test]
+async fn recipients_are_added_and_deleted() {
+    let milter = FakeMilter::start().await;
+    let fixture = start_with_alias(&milter).await;
+    let send = async |to: &[&str], changes: &str| {
+        let content = message_with_subject(&format!("envelope {changes}"));
+        fixture.send_message(BANK_SERVER_IP, to, &content).await
+    };
+    let (ann, team) = ("a@inbound.example", "team@lists.example");
+    for (to, changes, expected) in [
+        (
+            &[ann][..],
+            "+<c@else.example> +a@inbound.example",
+            &[ann, "c@else.example"][..],
+        ),
+        (
+            &[ann, team],
+            "-<team@lists.example> -<nobody@else.example>",
+            &[ann],
+        ),
+        (
+            &[ann],
+            "-<a@inbound.example> +<team@lists.example>",
+            &["x@inbound.example", "y@inbound.example"],
+        ),
+    ] {
+        let stored = fixture.stored_message(&send(to, changes).await);
+        let expected: Vec<_> = expected.iter().map(|it| format!("{it} other")).collect();
+        assert_eq!(queued_recipients(&stored), expected, "{changes}");
+    }
+    let changes = "-<a@inbound.example> 2<c@else.example>/NOTIFY=NEVER";
+    let stored = fixture.stored_message(&send(&[ann], changes).await);
+    assert_eq!(queued_recipients(&stored), ["c@else.example other"]);
+    assert!(stored.facts.items[0].recipients[0].dsn.is_some());
+
+    let queued = fixture.queued_count();
+    for (changes, expected) in [
+        ("-<a@inbound.example>", "250 "),
+        ("+<unknown@lists.example>", "451 4.3.0"),
+        ("+<root>", "451 4.3.0"),
+    ] {
+        let reply = send(&[ann], changes).await;
+        assert!(reply.starts_with(expected), "{changes}: {reply}");
+    }
+    assert_eq!(fixture.queued_count(), queued);
 }
 
 #[tokio::test]
@@ -58,6 +269,11 @@ async fn milter_sees_only_matching_unrejected_mail() {
         let milter = FakeMilter::start().await;
         let fixture =
             InboundFixture::new(&milter.edge_pool_milters_yaml(&format!(", mail: {mail}"))).await;
+        let completed = || {
+            let mut transcripts = milter.transcripts();
+            transcripts.retain(|transcript| transcript.ends_with("\nE\n"));
+            transcripts
+        };
         let reply = fixture
             .send_message(UNAUTHORIZED_CLIENT_IP, &["a@enforce.example"], BANK_MESSAGE)
             .await;
@@ -65,14 +281,14 @@ async fn milter_sees_only_matching_unrejected_mail() {
         fixture
             .send_and_assert_accepted(BANK_SERVER_IP, RECIPIENTS, BANK_MESSAGE)
             .await;
-        let inbound = milter.transcripts().len();
+        let inbound = completed().len();
         let submitted = fixture
             .send_and_assert_accepted(SUBMITTER_IP, &["b@else.example"], BANK_MESSAGE)
             .await;
-        assert_eq!([inbound, milter.transcripts().len()], expected, "{mail}");
+        assert_eq!([inbound, completed().len()], expected, "{mail}");
         submitted.assert_header_size();
         // A signing milter must see the final, repaired header.
-        let repaired = milter.transcripts().pop().unwrap().contains("LMessage-ID|");
+        let repaired = completed().pop().unwrap().contains("LMessage-ID|");
         assert_eq!(repaired, mail != "Inbound");
     }
 }
@@ -146,9 +362,7 @@ async fn run_outage_under_load(on_failure: &str, outage: MilterHealth) {
         let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
         for count in (0..).take_while(|_| !ended.get()) {
             let content = message_with_subject(&format!("{number} {count}"));
-            let reply = client
-                .send_mail(BANK_SENDER, RECIPIENTS, content.as_bytes())
-                .await;
+            let reply = send_until_refused(&mut client, &content).await;
             replies.borrow_mut().push((content, reply));
         }
     };
@@ -239,10 +453,17 @@ async fn oversized_buffered_messages_do_not_block_other_mail() {
     let milter = FakeMilter::start().await;
     let fixture = start_with_minimum_memory(&milter, Duration::from_secs(120)).await;
     let content = message_of_size(3 << 20);
+    let mut clients = Vec::new();
+    for _ in 0..6 {
+        let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
+        client.begin_data(BANK_SENDER, RECIPIENTS).await;
+        clients.push(client);
+    }
     milter.health.send_replace(MilterHealth::Frozen);
-    let held = join_all(
-        (0..6).map(|_| fixture.send_and_assert_accepted(BANK_SERVER_IP, RECIPIENTS, &content)),
-    );
+    let send_content = async |mut client: SmtpTestClient| {
+        fixture.stored_message(&client.send_command(&format!("{content}.")).await)
+    };
+    let held = join_all(clients.into_iter().map(send_content));
     let other = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         fixture

@@ -1,34 +1,88 @@
 //! The steps of a conversation: their order, and the packets of each.
 
+use std::borrow::Cow;
+
 use memchr::memchr;
+use message::Mailbox;
 use message::header::field_name;
 
-use crate::conversation::{MilterConversation, PROTOCOL_VERSION_MAX};
+use crate::conversation::{MilterConversation, PROTOCOL_VERSION_MAX, Stage};
 use crate::limits::{BODY_PACKET_BYTES_MAX, FIELD_BYTES_MAX};
 use crate::macros::{self, MacroStage};
+use crate::message::Message;
 use crate::packet::{self, action, option, write_nul_terminated};
 
 /// The first protocol version with the DATA step.
 const VERSION_WITH_DATA: u32 = 4;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ProtocolStep {
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ProtocolStep<'a> {
     Negotiate,
     Connect,
     Helo,
     Mail,
-    /// Sends the recipient with this index.
-    Rcpt(usize),
-    Data,
+    Rcpt(&'a Mailbox),
+    Data(&'a Message),
     /// Sends the header field at this byte offset in the header.
-    Field(usize),
-    EndOfHeader,
+    Field(&'a Message, usize),
+    EndOfHeader(&'a Message),
     /// Sends the body chunk at this byte offset in the body.
-    Body(usize),
+    Body(&'a Message, usize),
     End,
 }
 
-impl ProtocolStep {
+impl<'a> ProtocolStep<'a> {
+    pub fn first_of(stage: Stage<'a>) -> Self {
+        match stage {
+            Stage::Sender => ProtocolStep::Negotiate,
+            Stage::Recipient(recipient) => ProtocolStep::Rcpt(recipient),
+            Stage::Content { message, .. } => ProtocolStep::Data(message),
+        }
+    }
+
+    /// Returns the step that follows in this stage, such as the next header field or body chunk.
+    pub fn next(self) -> Option<Self> {
+        match self {
+            ProtocolStep::Field(message, at) => {
+                let length = message.field_at(at).map_or(0, |field| field.len());
+                Some(ProtocolStep::header_from(message, at + length))
+            }
+            ProtocolStep::Body(message, at) => {
+                Some(ProtocolStep::body_from(message, at + BODY_PACKET_BYTES_MAX))
+            }
+            _ => self.next_kind(),
+        }
+    }
+
+    /// Returns the next step of a different kind in this stage.
+    pub fn next_kind(self) -> Option<Self> {
+        Some(match self {
+            ProtocolStep::Negotiate => ProtocolStep::Connect,
+            ProtocolStep::Connect => ProtocolStep::Helo,
+            ProtocolStep::Helo => ProtocolStep::Mail,
+            ProtocolStep::Data(message) => ProtocolStep::header_from(message, 0),
+            ProtocolStep::Field(message, _) => ProtocolStep::EndOfHeader(message),
+            ProtocolStep::EndOfHeader(message) => ProtocolStep::body_from(message, 0),
+            ProtocolStep::Body(..) => ProtocolStep::End,
+            ProtocolStep::Mail | ProtocolStep::Rcpt(_) | ProtocolStep::End => return None,
+        })
+    }
+
+    fn header_from(message: &'a Message, at: usize) -> Self {
+        match message.field_at(at) {
+            Some(_) => ProtocolStep::Field(message, at),
+            None => ProtocolStep::EndOfHeader(message),
+        }
+    }
+
+    fn body_from(message: &'a Message, at: usize) -> Self {
+        if at < message.body().len() {
+            ProtocolStep::Body(message, at)
+        } else {
+            ProtocolStep::End
+        }
+    }
+
     /// Returns the step's command letter, the option that skips it, the option that skips its
     /// reply, and its macro stage.
     fn command_flags_and_stage(self) -> (u8, u32, u32, Option<MacroStage>) {
@@ -44,124 +98,67 @@ impl ProtocolStep {
             ProtocolStep::Helo => (b'H', SKIP_HELO, NO_REPLY_TO_HELO, Some(MacroStage::Helo)),
             ProtocolStep::Mail => (b'M', SKIP_MAIL, NO_REPLY_TO_MAIL, Some(MacroStage::Mail)),
             ProtocolStep::Rcpt(_) => (b'R', SKIP_RCPT, NO_REPLY_TO_RCPT, Some(MacroStage::Rcpt)),
-            ProtocolStep::Data => (b'T', SKIP_DATA, NO_REPLY_TO_DATA, Some(MacroStage::Data)),
-            ProtocolStep::Field(_) => (b'L', SKIP_HEADERS, NO_REPLY_TO_HEADERS, None),
-            ProtocolStep::EndOfHeader => {
+            ProtocolStep::Data(_) => (b'T', SKIP_DATA, NO_REPLY_TO_DATA, Some(MacroStage::Data)),
+            ProtocolStep::Field(..) => (b'L', SKIP_HEADERS, NO_REPLY_TO_HEADERS, None),
+            ProtocolStep::EndOfHeader(_) => {
                 let stage = Some(MacroStage::EndOfHeader);
                 (b'N', SKIP_END_OF_HEADER, NO_REPLY_TO_END_OF_HEADER, stage)
             }
-            ProtocolStep::Body(_) => (b'B', SKIP_BODY, NO_REPLY_TO_BODY, None),
+            ProtocolStep::Body(..) => (b'B', SKIP_BODY, NO_REPLY_TO_BODY, None),
             ProtocolStep::End => (b'E', 0, 0, Some(MacroStage::End)),
         }
     }
 }
 
 impl MilterConversation<'_> {
-    /// Returns the protocol step that follows the current one, such as the next recipient, header
-    /// field or body chunk.
-    pub(super) fn next_step(&self) -> ProtocolStep {
-        let next = match self.step {
-            ProtocolStep::Rcpt(number) => ProtocolStep::Rcpt(number + 1),
-            ProtocolStep::Field(at) => {
-                ProtocolStep::Field(at + self.message.field_at(at).map_or(0, |f| f.len()))
-            }
-            ProtocolStep::Body(at) => ProtocolStep::Body(at + BODY_PACKET_BYTES_MAX),
-            _ => return self.next_step_kind(),
-        };
-        if self.step_exists(next) {
-            next
-        } else {
-            self.next_step_kind()
-        }
-    }
-
-    /// Returns the next step of a different kind, skipping any remaining steps of the current kind.
-    pub(super) fn next_step_kind(&self) -> ProtocolStep {
-        let (next, otherwise) = match self.step {
-            ProtocolStep::Negotiate => return ProtocolStep::Connect,
-            ProtocolStep::Connect => return ProtocolStep::Helo,
-            ProtocolStep::Helo => return ProtocolStep::Mail,
-            ProtocolStep::Mail => (ProtocolStep::Rcpt(0), ProtocolStep::Data),
-            ProtocolStep::Rcpt(_) => return ProtocolStep::Data,
-            ProtocolStep::Data => (ProtocolStep::Field(0), ProtocolStep::EndOfHeader),
-            ProtocolStep::Field(_) => return ProtocolStep::EndOfHeader,
-            ProtocolStep::EndOfHeader => (ProtocolStep::Body(0), ProtocolStep::End),
-            ProtocolStep::Body(_) | ProtocolStep::End => return ProtocolStep::End,
-        };
-        if self.step_exists(next) {
-            next
-        } else {
-            otherwise
-        }
-    }
-
-    fn step_exists(&self, step: ProtocolStep) -> bool {
-        match step {
-            ProtocolStep::Rcpt(number) => number < self.session.envelope.recipients.len(),
-            ProtocolStep::Field(at) => self.message.field_at(at).is_some(),
-            ProtocolStep::Body(at) => at < self.message.body().len(),
-            _ => true,
-        }
-    }
-
-    /// Returns whether the current step is a header field that the milter wants but that exceeds
-    /// the packet limit.
-    pub(super) fn is_field_too_large(&self) -> bool {
-        let ProtocolStep::Field(at) = self.step else {
+    /// Returns whether `step` is a header field that the milter wants but that exceeds the packet
+    /// limit.
+    pub(super) fn is_field_too_large(&self, step: ProtocolStep<'_>) -> bool {
+        let ProtocolStep::Field(message, at) = step else {
             return false;
         };
-        let size = self.message.field_at(at).map_or(0, |field| field.len());
-        size > FIELD_BYTES_MAX && self.options & option::SKIP_HEADERS == 0
+        let size = message.field_at(at).map_or(0, |field| field.len());
+        size > FIELD_BYTES_MAX && self.state.options & option::SKIP_HEADERS == 0
     }
 
-    /// Writes the current step, unless the milter opted out of it. Returns whether a reply is
-    /// expected.
-    pub(super) fn write_step(&self, out: &mut Vec<u8>) -> bool {
-        let (letter, unwanted, unanswered, stage) = self.step.command_flags_and_stage();
-        if self.step == ProtocolStep::Data && self.version < VERSION_WITH_DATA {
+    /// Writes `step`, unless the milter opted out of it. Returns whether a reply is expected.
+    pub(super) fn write_step(&self, step: ProtocolStep<'_>, out: &mut Vec<u8>) -> bool {
+        let (letter, unwanted, unanswered, stage) = step.command_flags_and_stage();
+        if matches!(step, ProtocolStep::Data(_)) && self.state.version < VERSION_WITH_DATA {
             return false;
         }
         // Send macros even for a skipped step, because filters read them in later steps.
-        if let Some(stage) = stage {
+        if let Some(stage) = stage.filter(|stage| self.state.version >= stage.first_version()) {
             self.write_macros(out, letter, stage);
         }
-        if self.options & unwanted != 0 {
+        if self.state.options & unwanted != 0 {
             return false;
         }
-        packet::write(out, letter, |out| self.write_step_payload(out));
-        self.options & unanswered == 0
+        packet::write(out, letter, |out| self.write_step_payload(step, out));
+        self.state.options & unanswered == 0
     }
 
     fn write_macros(&self, out: &mut Vec<u8>, letter: u8, stage: MacroStage) {
-        // Milter protocol versions before 6 have no macros for the DATA, end-of-header and
-        // end-of-message stages.
-        let is_late = matches!(
-            stage,
-            MacroStage::Data | MacroStage::EndOfHeader | MacroStage::End
-        );
-        if is_late && self.version < PROTOCOL_VERSION_MAX {
-            return;
-        }
-        let own = self.macros.iter().find(|(of, _)| *of == stage as u32);
+        let own = self.state.macros.iter().find(|(of, _)| *of == stage as u32);
         let own = own.and_then(|(_, names)| str::from_utf8(names).ok());
-        let recipient = match self.step {
-            ProtocolStep::Rcpt(number) => self.session.envelope.recipients.get(number),
-            _ => None,
-        };
-        let names = own.unwrap_or(stage.default_macros());
-        macros::write(out, letter, names, self.session, recipient);
+        let mut names = Cow::from(own.unwrap_or(stage.default_macros()));
+        // A milter may have requested the queue ID only for a stage at which it was not known.
+        if stage == MacroStage::End {
+            names += " i";
+        }
+        macros::write(out, letter, &names, self.session, self.stage);
     }
 
-    fn write_step_payload(&self, out: &mut Vec<u8>) {
-        let (session, envelope) = (self.session, self.session.envelope);
-        match self.step {
+    fn write_step_payload(&self, step: ProtocolStep<'_>, out: &mut Vec<u8>) {
+        let session = self.session;
+        match step {
             ProtocolStep::Negotiate => {
                 let numbers = [PROTOCOL_VERSION_MAX, action::OFFERED_FLAGS, option::OFFERED];
                 out.extend(numbers.into_iter().flat_map(u32::to_be_bytes));
             }
             ProtocolStep::Connect => {
                 let address = session.client.ip();
-                match session.client_name {
+                match &session.client_name {
                     Some(name) => write_nul_terminated(out, name),
                     None => write_nul_terminated(out, format!("[{address}]")),
                 }
@@ -169,28 +166,26 @@ impl MilterConversation<'_> {
                 out.extend(session.client.port().to_be_bytes());
                 write_nul_terminated(out, address.to_string());
             }
-            ProtocolStep::Helo => write_nul_terminated(out, session.helo),
+            ProtocolStep::Helo => write_nul_terminated(out, &session.helo),
             ProtocolStep::Mail => {
-                write_nul_terminated(out, format!("<{}>", envelope.return_path));
-                if envelope.eight_bit {
+                write_nul_terminated(out, format!("<{}>", session.sender));
+                if session.eight_bit {
                     write_nul_terminated(out, "BODY=8BITMIME");
                 }
-                if envelope.smtputf8 {
+                if session.smtputf8 {
                     write_nul_terminated(out, "SMTPUTF8");
                 }
             }
-            ProtocolStep::Rcpt(number) => {
-                write_nul_terminated(out, format!("<{}>", envelope.recipients[number]))
-            }
-            ProtocolStep::Field(at) => {
-                let field = self.message.field_at(at).unwrap_or_default();
+            ProtocolStep::Rcpt(recipient) => write_nul_terminated(out, format!("<{recipient}>")),
+            ProtocolStep::Field(message, at) => {
+                let field = message.field_at(at).unwrap_or_default();
                 self.write_field(out, &field);
             }
-            ProtocolStep::Body(at) => {
-                let rest = &self.message.body()[at..];
+            ProtocolStep::Body(message, at) => {
+                let rest = &message.body()[at..];
                 out.extend_from_slice(&rest[..rest.len().min(BODY_PACKET_BYTES_MAX)]);
             }
-            ProtocolStep::Data | ProtocolStep::EndOfHeader | ProtocolStep::End => {}
+            ProtocolStep::Data(_) | ProtocolStep::EndOfHeader(_) | ProtocolStep::End => {}
         }
     }
 
@@ -198,7 +193,7 @@ impl MilterConversation<'_> {
     fn write_field(&self, out: &mut Vec<u8>, field: &[u8]) {
         write_nul_terminated(out, field_name(field).unwrap_or_default());
         let mut value = &field[memchr(b':', field).map_or(0, |colon| colon + 1)..];
-        if self.options & option::KEEP_HEADER_LEADING_SPACE == 0 {
+        if self.state.options & option::KEEP_HEADER_LEADING_SPACE == 0 {
             value = value.strip_prefix(b" ").unwrap_or(value);
         }
         let value = value.strip_suffix(b"\n").unwrap_or(value);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use message::Reply;
+use milter::limits::ENVELOPE_CHANGES_MAX;
 use milter::{Error, FailurePolicy, Verdict};
 use tokio::net::UnixListener;
 
@@ -102,7 +103,13 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
     let at_end = |sent: Vec<u8>| {
         at(
             "E",
-            [milter_packet(b'h', "A\0a\0"), sent, milter_packet(b'a', "")].concat(),
+            [
+                milter_packet(b'h', "A\0a\0"),
+                milter_packet(b'e', "<>\0"),
+                sent,
+                milter_packet(b'a', ""),
+            ]
+            .concat(),
         )
     };
     let long = |length| milter_packet(b'h', format!("X\0{}\0", "x".repeat(length)));
@@ -136,15 +143,17 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
             "invalid header name",
         ),
         (at_end(milter_packet(b'y', "250 ok\0")), "not 4xx or 5xx"),
+        (at("R", milter_packet(b'e', "<>\0")), "before the end"),
+        (at_end(milter_packet(b'+', "<>\0")), "invalid recipient"),
+        (at_end(milter_packet(b'+', "root\0")), "invalid recipient"),
         (
-            at_end(milter_packet(b'+', "<x@example.org>\0")),
-            "add a recipient",
+            at_end(milter_packet(b'e', "<a@example.org>\r\nRSET\0")),
+            "invalid sender \"<a@example.org>  RSET\"",
         ),
         (
-            at_end(milter_packet(b'-', "<b@example.org>\0")),
-            "delete a recipient",
+            at_end(milter_packet(b'+', "x@example.org\0").repeat(ENVELOPE_CHANGES_MAX)),
+            "envelope changes",
         ),
-        (at_end(milter_packet(b'e', "<>\0")), "change the sender"),
         (at_end(long(70_000)), "new headers"),
         (at_end(long(600_000).repeat(2)), "header changes"),
         (at_end(b"\x7f\0\0\0b".into()), "a body"),
@@ -159,6 +168,7 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
             Verdict::Refuse(Reply::filter_unavailable())
         );
         assert_eq!(message_text(&filtered.message), SAMPLE_MESSAGE);
+        assert_eq!(filtered.envelope_changes, []);
     }
 }
 

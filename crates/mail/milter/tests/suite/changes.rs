@@ -1,12 +1,13 @@
 //! Tests for the changes that a milter makes to a message.
 
 use bytes::Bytes;
-use milter::{Message, MessageChange, Verdict};
+use message::{DsnNotifyFlags, RecipientDsnParams, ReversePath};
+use milter::{EnvelopeChange, Message, MessageChange, Verdict};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::scripted::{ScriptedMilter, message_text, milter_packet, packet_with_number};
+use crate::scripted::{ScriptedMilter, mailbox, message_text, milter_packet, packet_with_number};
 
 async fn apply_milter_changes(content: &str, changes: &[Vec<u8>]) -> String {
     let script =
@@ -73,6 +74,39 @@ async fn every_field_of_the_largest_header_can_be_deleted() {
         message_text(&script.filter_message(&content).await.0.message),
         "\r\n"
     );
+}
+
+#[tokio::test]
+async fn envelope_changes_are_parsed_in_order() {
+    let packets = [
+        milter_packet(b'e', "<>\0"),
+        milter_packet(b'e', "new@example.com\0RET=HDRS\0"),
+        milter_packet(b'-', "<b@EXAMPLE.org>\0"),
+        milter_packet(b'-', "no address\0"),
+        milter_packet(b'+', " <zoë@example.org>\0"),
+        milter_packet(
+            b'2',
+            "<d@example.org>\0notify=NEVER X ORCPT=rfc822;e@example.org\0",
+        ),
+        milter_packet(b'2', "<f@example.org>\0NOTIFY=OFTEN ORCPT=\0"),
+        milter_packet(b'a', ""),
+    ];
+    let script = ScriptedMilter::default().with_response("E", &packets);
+    let (filtered, _) = script.filter_message("X: y\r\n\r\n").await;
+    let dsn = RecipientDsnParams {
+        notify: Some(DsnNotifyFlags::default()),
+        original: "rfc822;e@example.org".into(),
+    };
+    let expected = [
+        EnvelopeChange::Sender(ReversePath::Null),
+        EnvelopeChange::Sender(ReversePath::Mailbox(mailbox("new@example.com"))),
+        EnvelopeChange::DeleteRecipient(mailbox("b@example.org")),
+        EnvelopeChange::AddRecipient(mailbox("zoë@example.org"), RecipientDsnParams::default()),
+        EnvelopeChange::AddRecipient(mailbox("d@example.org"), dsn),
+        EnvelopeChange::AddRecipient(mailbox("f@example.org"), RecipientDsnParams::default()),
+    ];
+    assert_eq!(filtered.envelope_changes, expected);
+    assert!(!filtered.changed);
 }
 
 fn has_only_crlf_line_endings(text: &str) -> bool {

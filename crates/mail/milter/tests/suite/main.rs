@@ -5,3 +5,4 @@ mod changes;
 mod protocol;
 mod real;
 mod scripted;
+mod stages;

@@ -3,21 +3,15 @@
 use bytes::Bytes;
 use message::Reply;
 use milter::limits::FIELD_BYTES_MAX;
-use milter::{Message, MilterConversation, NextIoAction, Verdict};
+use milter::{ConversationState, Message, MilterConversation, NextIoAction, Stage, Verdict};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::scripted::{
-    SAMPLE_MESSAGE, ScriptedMilter, message_text, milter_packet, negotiation_packet,
-    packet_with_number, sample_envelope, sample_session,
+    SAMPLE_MESSAGE, ScriptedMilter, command_letters, message_text, milter_packet,
+    negotiation_packet, packet_with_number, sample_recipients, sample_session,
 };
-
-/// Returns the command letters of the received packets, excluding macros.
-fn command_letters(received: &[String]) -> String {
-    let letters = received.iter().filter_map(|packet| packet.chars().next());
-    letters.filter(|letter| *letter != 'D').collect()
-}
 
 #[tokio::test]
 async fn milter_receives_the_whole_session() {
@@ -25,17 +19,17 @@ async fn milter_receives_the_whole_session() {
         .filter_message(SAMPLE_MESSAGE)
         .await;
     let expected = [
-        "O[0, 0, 0, 6, 0, 0, 1, 33, 0, 1f, ff, ff]",
+        "O[0, 0, 0, 6, 0, 0, 1, ff, 0, 1f, ff, ff]",
         "DCj|mx.example.org|v|Postroad|_|unknown [192.0.2.1]|{daemon_name}|smtp|{client_addr}|192.0.2.1|\
          {client_port}|16706|{client_name}|unknown|{client_ptr}|unknown|",
         "C[192.0.2.1]|4AB192.0.2.1|",
         "DH{tls_version}|TLSv1.3|{cipher}|CIPHER|",
         "Hc.example|",
-        "DMi|ID|{auth_authen}|ann|{auth_type}|PLAIN|{mail_addr}|a@example.com|{mail_host}|example.com|{mail_mailer}|smtp|",
+        "DM{auth_authen}|ann|{auth_type}|PLAIN|{mail_addr}|a@example.com|{mail_host}|example.com|{mail_mailer}|smtp|",
         "M<a@example.com>|",
-        "DRi|ID|{rcpt_addr}|b@example.org|{rcpt_host}|example.org|{rcpt_mailer}|smtp|",
+        "DR{rcpt_addr}|b@example.org|{rcpt_host}|example.org|{rcpt_mailer}|smtp|",
         "R<b@example.org>|",
-        "DRi|ID|{rcpt_addr}|c@example.org|{rcpt_host}|example.org|{rcpt_mailer}|smtp|",
+        "DR{rcpt_addr}|c@example.org|{rcpt_host}|example.org|{rcpt_mailer}|smtp|",
         "R<c@example.org>|",
         "DTi|ID|",
         "T",
@@ -137,7 +131,19 @@ async fn a_milter_gets_the_macros_that_it_asks_for() {
         .with_response("O", &[asked])
         .filter_message(SAMPLE_MESSAGE)
         .await;
-    assert!(received.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|".into()));
+    assert!(received.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|i|ID|".into()));
+}
+
+#[tokio::test]
+async fn every_protocol_version_gets_the_queue_id() {
+    for (version, expected) in [(2, "E"), (4, "TE"), (6, "TNE")] {
+        let script =
+            ScriptedMilter::default().with_response("O", &[negotiation_packet(version, 0, b"")]);
+        let (_, received) = script.filter_message(SAMPLE_MESSAGE).await;
+        let steps = received.iter();
+        let steps = steps.filter_map(|packet| packet.strip_prefix('D')?.strip_suffix("i|ID|"));
+        assert_eq!(steps.collect::<String>(), expected);
+    }
 }
 
 #[tokio::test]
@@ -233,29 +239,28 @@ async fn custom_reply_is_sanitized_and_forwarded() {
     }
 }
 
-#[tokio::test]
-async fn one_refused_recipient_refuses_the_message_and_is_named() {
-    assert_eq!(
-        smtp_reply_for("R<c@", "550 5.1.1 unknown\0").await,
-        "550 5.1.1 no recipient gets this message because of a mail filter's reply for \
-         <c@example.org>: unknown\r\n"
-    );
-}
-
 /// Feeds `input` in chunks of `piece` bytes and returns how the conversation ends, or `None` if it
 /// needs more input.
 fn conversation_outcome(input: &[u8], piece: usize) -> Option<String> {
-    let (envelope, message) = (sample_envelope(), Message::new(Bytes::from(SAMPLE_MESSAGE)));
-    let session = sample_session(&envelope);
-    let mut conversation = MilterConversation::new(&session, &message, 100);
-    let mut pieces = input.chunks(piece);
-    loop {
-        match conversation.next_action() {
-            Ok(NextIoAction::Write(_) | NextIoAction::Progress) => {}
-            Ok(NextIoAction::Read) => conversation.feed(pieces.next()?),
-            end => return Some(format!("{end:?}")),
+    let (session, [recipient, _]) = (sample_session(), sample_recipients());
+    let content = Stage::Content {
+        queue_id: "ID",
+        message: &Message::new(Bytes::from(SAMPLE_MESSAGE)),
+        body_bytes_max: 100,
+    };
+    let (mut state, mut pieces) = (ConversationState::default(), input.chunks(piece));
+    for stage in [Stage::Sender, Stage::Recipient(&recipient), content] {
+        let mut conversation = MilterConversation::new(&mut state, &session, stage);
+        loop {
+            match conversation.next_action() {
+                Ok(NextIoAction::Write(_) | NextIoAction::Progress) => {}
+                Ok(NextIoAction::Read) => conversation.feed(pieces.next()?),
+                Ok(NextIoAction::Continue) => break,
+                end => return Some(format!("{end:?}")),
+            }
         }
     }
+    panic!("the content stage ended without a verdict");
 }
 
 proptest! {
@@ -269,7 +274,7 @@ proptest! {
     #[test]
     fn result_is_independent_of_chunking(
         options in prop_oneof![Just(0xf_f080), 0..0x20_0000_u32],
-        packets in vec(("[Ocspadrtyqhimbe+x]", "[\\x00\\x00\\x015a\r\n]{0,12}"), 0..8),
+        packets in vec(("[Ocspadrtyqhimbe+2x-]", "[\\x00\\x00\\x015a\r\n]{0,12}"), 0..8),
         piece in 1..20_usize,
     ) {
         let mut input = negotiation_packet(6, options, b"");

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use message::{Envelope, Mailbox, ReversePath};
-use milter::{Address, ChainResult, FailurePolicy, MilterConfig, SessionInfo};
+use message::{Mailbox, ReversePath};
+use milter::{
+    Address, ChainResult, FailurePolicy, IdleConnections, MilterChain, MilterConfig, SessionInfo,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 pub const SAMPLE_MESSAGE: &str = "From: a@example.com\r\nSubject:  two\r\n\tlines\r\n\r\nhello\r\n";
 /// Size limit of a replacement body in bytes.
@@ -52,15 +54,26 @@ impl ScriptedMilter {
         self
     }
 
-    /// Listens on loopback for one connection. The task returns the received packets.
-    pub async fn start(self) -> (MilterConfig, JoinHandle<Vec<String>>) {
+    /// Listens on loopback. The channel gives the packets of each connection when it has ended.
+    pub async fn start(self) -> (MilterConfig, UnboundedReceiver<Vec<String>>) {
+        ScriptedMilter::start_sequence(vec![self]).await
+    }
+
+    /// Like `start`, with one script for each connection. The last also serves all further ones.
+    pub async fn start_sequence(
+        scripts: Vec<ScriptedMilter>,
+    ) -> (MilterConfig, UnboundedReceiver<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let milter = milter_config_for(&listener.local_addr().unwrap().to_string());
-        let serve = async move {
-            self.serve_connection(listener.accept().await.unwrap().0)
-                .await
-        };
-        (milter, tokio::spawn(serve))
+        let (sender, connections) = unbounded_channel();
+        let last = std::iter::repeat(scripts.last().unwrap().clone());
+        tokio::spawn(async move {
+            for script in scripts.into_iter().chain(last) {
+                let (socket, sender) = (listener.accept().await.unwrap().0, sender.clone());
+                tokio::spawn(async move { sender.send(script.serve_connection(socket).await) });
+            }
+        });
+        (milter, connections)
     }
 
     /// Serves one connection. Returns each received packet as its letter and data, with `|` for
@@ -78,7 +91,7 @@ impl ScriptedMilter {
             let acts = match (own, data[0]) {
                 (Some((_, acts)), _) => acts.clone(),
                 (None, b'O') => vec![ScriptAction::Send(negotiation_packet(6, 0, b""))],
-                (None, b'D' | b'Q') => Vec::new(),
+                (None, b'A' | b'D' | b'Q') => Vec::new(),
                 (None, _) => vec![ScriptAction::Send(milter_packet(b'c', ""))],
             };
             received.push(match data[0] {
@@ -98,9 +111,9 @@ impl ScriptedMilter {
 
     /// Filters one message through only this milter.
     pub async fn filter_message(self, content: &str) -> (ChainResult, Vec<String>) {
-        let (milter, task) = self.start().await;
+        let (milter, mut connections) = self.start().await;
         let filtered = run_chain_on_message(&[milter], content).await;
-        (filtered, task.await.unwrap())
+        (filtered, connections.recv().await.unwrap())
     }
 }
 
@@ -113,37 +126,58 @@ pub fn milter_config_for(address: &str) -> MilterConfig {
     }
 }
 
-pub fn sample_envelope() -> Envelope {
-    let mut envelope = Envelope::new(ReversePath::parse("a@example.com", false).unwrap());
-    let recipients = ["b@example.org", "c@example.org"];
-    envelope.recipients = recipients.map(|r| Mailbox::parse(r, false).unwrap()).into();
-    envelope
+pub fn mailbox(text: &str) -> Mailbox {
+    Mailbox::parse(text, true).unwrap()
 }
 
-pub fn sample_session(envelope: &Envelope) -> SessionInfo<'_> {
+pub fn sample_recipients() -> [Mailbox; 2] {
+    ["b@example.org", "c@example.org"].map(mailbox)
+}
+
+pub fn sample_session() -> SessionInfo {
     SessionInfo {
-        hostname: "mx.example.org",
-        listener: "smtp",
-        queue_id: "ID",
+        hostname: "mx.example.org".into(),
+        listener: "smtp".into(),
         // Port 16706 is 0x4142, which appears as "AB" in the recorded packet text.
         client: "192.0.2.1:16706".parse().unwrap(),
         client_name: None,
-        helo: "c.example",
-        tls: Some(("TLSv1.3", "CIPHER")),
-        login: Some(("ann", "PLAIN")),
-        envelope,
+        helo: "c.example".into(),
+        tls: Some(("TLSv1.3".into(), "CIPHER".into())),
+        login: Some(("ann".into(), "PLAIN".into())),
+        sender: ReversePath::Mailbox(mailbox("a@example.com")),
+        eight_bit: false,
+        smtputf8: false,
     }
 }
 
-pub async fn run_chain_on_message(chain: &[MilterConfig], content: &str) -> ChainResult {
+pub fn new_chain(milters: &[MilterConfig]) -> MilterChain {
+    MilterChain::new(milters.into(), sample_session(), IdleConnections::default())
+}
+
+pub async fn send_content(chain: MilterChain, accepted: &[Mailbox], content: &str) -> ChainResult {
     let content = Bytes::from(content.to_owned());
-    milter::run_milter_chain(
-        chain,
-        &sample_session(&sample_envelope()),
-        content,
-        BODY_BYTES_MAX,
-    )
-    .await
+    chain
+        .check_content("ID", accepted, content, BODY_BYTES_MAX)
+        .await
+}
+
+/// Runs a whole transaction. A refusal of the message at any stage shows in the result.
+pub async fn run_chain_on_message(milters: &[MilterConfig], content: &str) -> ChainResult {
+    let (mut chain, mut accepted) = (new_chain(milters), Vec::new());
+    if chain.check_sender().await.is_ok() {
+        for recipient in sample_recipients() {
+            if chain.check_recipient(&recipient).await.is_ok() {
+                accepted.push(recipient);
+            }
+        }
+    }
+    send_content(chain, &accepted, content).await
+}
+
+/// Returns the command letters of the received packets, excluding macros.
+pub fn command_letters(received: &[String]) -> String {
+    let letters = received.iter().filter_map(|packet| packet.chars().next());
+    letters.filter(|letter| *letter != 'D').collect()
 }
 
 pub fn message_text(message: &milter::Message) -> String {

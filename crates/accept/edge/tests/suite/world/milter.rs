@@ -1,4 +1,5 @@
-//! A fake milter (protocol version 6) whose verdict depends on the message's subject.
+//! A fake milter (protocol version 6) whose verdicts depend on the local parts of the sender and
+//! the recipients, and on the message's subject.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,7 +23,7 @@ pub enum MilterHealth {
 pub struct FakeMilter {
     pub address: SocketAddr,
     pub health: watch::Sender<MilterHealth>,
-    /// For each completed message, a transcript of all commands except the body, one per line.
+    /// For each completed or aborted message, a transcript of all commands except the body, one per line.
     pub transcripts: Arc<Mutex<Vec<String>>>,
 }
 
@@ -81,10 +82,18 @@ async fn serve_milter_connection(
             _ => transcript += &(String::from_utf8_lossy(&packet).replace('\0', "|") + "\n"),
         }
         let replies: Vec<Vec<u8>> = match packet[0] {
-            // Negotiate all steps, and permission to add and change fields, replace the body and
-            // quarantine.
-            b'O' => vec![b"O\0\0\0\x06\0\0\0\x33\0\0\0\0".into()],
-            b'D' | b'A' => Vec::new(),
+            // Negotiate all steps and all actions.
+            b'O' => vec![b"O\0\0\0\x06\0\0\x01\xff\0\0\0\0".into()],
+            b'D' => Vec::new(),
+            b'A' => {
+                transcripts.lock().push(transcript.clone());
+                Vec::new()
+            }
+            b'M' | b'R' if packet[1..].starts_with(b"<gone@") => {
+                vec![b"y550 5.1.1 no such mailbox\0".into()]
+            }
+            b'M' | b'R' if packet[1..].starts_with(b"<grey@") => vec![b"t".into()],
+            b'M' | b'R' if packet[1..].starts_with(b"<trap@") => vec![b"d".into()],
             b'Q' => return Ok(()),
             b'E' => {
                 transcripts.lock().push(transcript.clone());
@@ -110,6 +119,12 @@ fn end_of_message_replies(transcript: &str, body_bytes: usize) -> Vec<Vec<u8>> {
         "quarantine" => "qlooks odd\0".into(),
         "replace" => "bGrüße\r\n".into(),
         "unsay" => "m\0\0\0\x01Authentication-Results\0\0".into(),
+        // Each further word is a packet that changes the envelope, with `/` before its parameters.
+        changes if changes.starts_with("envelope ") => {
+            let packet = |word: &str| (word.replace('/', "\0") + "\0").into_bytes();
+            let packets = changes.split(' ').skip(1).map(packet);
+            return packets.chain([b"a".into()]).collect();
+        }
         _ => format!("i\0\0\0\0X-Scanned\0{body_bytes} octets\0"),
     };
     vec![first.into_bytes(), b"a".into()]

@@ -1,0 +1,255 @@
+//! Asks the milters about the sender, each recipient and the content, and applies their changes.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use message::{Envelope, Mailbox, Reply};
+use milter::{EnvelopeChange, MilterChain, MilterRefusal, SessionInfo, Verdict};
+use policy::Refusal;
+use smtp::server::CommitRequest;
+
+use super::checks::NotQueuedReason;
+use super::{MailClient, MailTransaction, MessageRefusal};
+use crate::append::IncomingMessage;
+use crate::log::MessageCheckResults;
+use crate::{forged_results, milters};
+
+/// The milters of one transaction. A change to the EdgePool applies from the next transaction on.
+#[derive(Default)]
+pub(super) enum TransactionMilters {
+    #[default]
+    NotStarted,
+    /// No milter applies, or the transaction is a dry run.
+    None,
+    Running(Box<MilterChain>),
+}
+
+impl TransactionMilters {
+    pub fn is_running(&self) -> bool {
+        matches!(self, TransactionMilters::Running(_))
+    }
+
+    /// Takes the chain, to pass it the content.
+    pub fn take(&mut self) -> Option<Box<MilterChain>> {
+        match std::mem::replace(self, TransactionMilters::None) {
+            TransactionMilters::Running(chain) => Some(chain),
+            TransactionMilters::NotStarted | TransactionMilters::None => None,
+        }
+    }
+}
+
+impl MailClient {
+    /// Asks the milters about the client and the sender of `envelope`, unless that has been done.
+    /// `before_lookup` is awaited only if a milter applies.
+    pub async fn start_milters(
+        &self,
+        transaction: &mut MailTransaction,
+        envelope: &Envelope,
+        helo: &str,
+        before_lookup: impl Future<Output = ()>,
+    ) -> Result<(), MessageRefusal> {
+        if !matches!(transaction.milters, TransactionMilters::NotStarted) {
+            return Ok(());
+        }
+        let is_submission = transaction.is_submission;
+        let applicable = self.node.applicable_milters(is_submission);
+        if applicable.is_empty() {
+            transaction.milters = TransactionMilters::None;
+            return Ok(());
+        }
+        before_lookup.await;
+        // Boxed, because most relays have no milters and this would enlarge each session's future.
+        let start = async {
+            let session = self.milter_session(envelope, helo, is_submission).await;
+            self.node.milters.start_chain(applicable, session).await
+        };
+        let chain = start.boxed().await;
+        let refusal = chain.refusal();
+        transaction.milters = TransactionMilters::Running(chain);
+        let Some(refusal) = refusal else {
+            return Ok(());
+        };
+        let logged = self.refuse_sender(&envelope.return_path, &to_policy_refusal(&refusal));
+        Err(from_milter(refusal, &logged))
+    }
+
+    async fn milter_session(
+        &self,
+        envelope: &Envelope,
+        helo: &str,
+        is_submission: bool,
+    ) -> SessionInfo {
+        // Milters judge a stranger by its name. Submitters often have none, and must not wait for
+        // the lookup.
+        let mut client_name = None;
+        if let Some(address) = self.address_for_checks().filter(|_| !is_submission) {
+            if self.client_name.get().is_none() {
+                let checked = auth::iprev::check(&self.node.config.resolver, address);
+                let name = checked.boxed().await.name;
+                self.client_name.get_or_init(|| name);
+            }
+            client_name = self.client_name.get().cloned().flatten();
+        }
+        let (tls, account) = (self.tls.as_ref(), self.account.as_ref());
+        SessionInfo {
+            hostname: self.hostname.to_string(),
+            listener: self.listener.name.to_string(),
+            client: self.peer.client,
+            client_name,
+            helo: helo.into(),
+            tls: tls.map(|tls| (tls.version.into(), tls.cipher.clone())),
+            login: account.map(|account| (account.username.to_string(), String::new())),
+            sender: envelope.return_path.clone(),
+            eight_bit: envelope.eight_bit,
+            smtputf8: envelope.smtputf8,
+        }
+    }
+
+    /// Asks the milters about a recipient that has passed the relay's own checks.
+    pub(super) async fn check_recipient_with_milters(
+        &self,
+        transaction: &mut MailTransaction,
+        recipient: &Mailbox,
+        helo: &str,
+        mut before_lookup: Pin<&mut impl Future<Output = ()>>,
+    ) -> Result<(), MessageRefusal> {
+        // A caller without a MAIL command must not bypass the milters.
+        if let (TransactionMilters::NotStarted, Some(sender)) =
+            (&transaction.milters, &transaction.return_path)
+        {
+            let envelope = Envelope::new(sender.clone());
+            let started = self.start_milters(transaction, &envelope, helo, before_lookup.as_mut());
+            Box::pin(started).await?;
+        }
+        let TransactionMilters::Running(chain) = &mut transaction.milters else {
+            return Ok(());
+        };
+        if chain.has_pending_milters() {
+            before_lookup.await;
+        }
+        let checked = self.node.milters.check_recipient(chain, recipient);
+        let checked = checked.boxed().await;
+        checked.map_err(|refusal| {
+            let logged =
+                self.refuse_recipient(transaction, recipient, &to_policy_refusal(&refusal));
+            from_milter(refusal, &logged)
+        })
+    }
+
+    /// Passes `content` to the milters, and applies their verdict and their changes. On success,
+    /// the content and our own header fields have been passed on for appending.
+    pub(super) async fn check_content_with_milters(
+        &self,
+        chain: MilterChain,
+        content: FilterInput<'_>,
+        transaction: &mut MailTransaction,
+        incoming: &mut IncomingMessage,
+        commit: &mut CommitRequest,
+        findings: &mut MessageCheckResults,
+    ) -> Result<(), NotQueuedReason> {
+        let unreachable = || NotQueuedReason::Refused(Reply::queue_unreachable(), "unreachable");
+        let id = incoming.assign_id().await.ok_or_else(unreachable)?.id;
+        let (fields, queue_id) = (content.own_fields.as_bytes(), id.to_string());
+        let (recipients, bytes_max) = (&commit.envelope.recipients, incoming.message_bytes_max);
+        let runner = &self.node.milters;
+        let filtered =
+            runner.check_content(chain, &queue_id, recipients, content.join(), bytes_max);
+        let filtered = filtered.await;
+        let mut runs = filtered.runs.iter();
+        let decisive = runs.rfind(|run| run.metric_label() != "accept");
+        findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.metric_label()));
+        let hold_reason = match filtered.verdict {
+            Verdict::Accept => None,
+            Verdict::Refuse(reply) => return Err(NotQueuedReason::Refused(reply, "milter")),
+            Verdict::Discard => return Err(NotQueuedReason::Discarded(id)),
+            Verdict::Hold(_) if !incoming.supports_split_messages() => {
+                return Err(NotQueuedReason::Refused(Reply::cannot_hold(), "milter"));
+            }
+            Verdict::Hold(reason) => Some(reason),
+        };
+        let changed = self.change_envelope(transaction, filtered.envelope_changes, findings);
+        changed.await?;
+        if !transaction.recipients.has_recipients() {
+            findings.milter = Some("all recipients deleted".into());
+            return Err(NotQueuedReason::Discarded(id));
+        }
+        if let Some(reason) = hold_reason {
+            let (budget, count) = (&transaction.recipient_budget, transaction.recipients.len());
+            incoming.mark_for_hold(budget.truncate_hold_reason(&reason, count));
+            findings.hold_reason = Some(reason);
+        }
+        let (header, body) = (filtered.message.header(), filtered.message.body());
+        let rest = milters::strip_own_fields(header, fields);
+        if rest.is_some() {
+            incoming.prepend_header_fields(fields);
+        }
+        let header = rest.as_deref().unwrap_or(&header[..]);
+        commit.header = forged_results::summarize_header(header);
+        if filtered.changed {
+            commit.eight_bit = !header.is_ascii() || !body.is_ascii();
+        }
+        incoming.buffer_content(header).await;
+        incoming.buffer_content(body).await;
+        Ok(())
+    }
+
+    async fn change_envelope(
+        &self,
+        transaction: &mut MailTransaction,
+        changes: Vec<EnvelopeChange>,
+        findings: &mut MessageCheckResults,
+    ) -> Result<(), NotQueuedReason> {
+        for change in changes {
+            match change {
+                EnvelopeChange::Sender(sender) => transaction.change_sender(sender),
+                EnvelopeChange::DeleteRecipient(recipient) => {
+                    transaction.remove_recipient(&recipient);
+                }
+                EnvelopeChange::AddRecipient(recipient, dsn) => {
+                    let added = self.add_filter_recipient(transaction, &recipient, &dsn);
+                    // The client is not at fault and must not learn the address, so it gets a
+                    // generic temporary failure.
+                    if let Err(refusal) = added.await {
+                        let from = transaction.return_path.as_ref();
+                        self.logger().recipient_refused(from, &recipient, &refusal);
+                        findings.milter = Some("added a recipient that is refused".into());
+                        let reply = Reply::filter_unavailable();
+                        return Err(NotQueuedReason::Refused(reply, "milter"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The content that milters see.
+pub(super) struct FilterInput<'a> {
+    /// The header fields with our own check results.
+    pub own_fields: &'a str,
+    /// The client's content.
+    pub content: Vec<u8>,
+}
+
+impl FilterInput<'_> {
+    fn join(mut self) -> Bytes {
+        self.content.reserve_exact(self.own_fields.len());
+        self.content.splice(..0, self.own_fields.bytes());
+        self.content.into()
+    }
+}
+
+/// Returns the refusal to log, whose reason names the milter.
+fn to_policy_refusal(refusal: &MilterRefusal) -> Refusal {
+    let reason = format!("milter {}: {}", refusal.milter, refusal.reply);
+    Refusal::new(refusal.reply.clone(), reason)
+}
+
+/// Returns the refusal for the client: the milter's own reply, about the same part as `logged`.
+fn from_milter(refusal: MilterRefusal, logged: &MessageRefusal) -> MessageRefusal {
+    MessageRefusal {
+        part: logged.part,
+        ..MessageRefusal::from_filter(refusal.reply)
+    }
+}
