@@ -23,7 +23,8 @@ pub enum MilterHealth {
 pub struct FakeMilter {
     pub address: SocketAddr,
     pub health: watch::Sender<MilterHealth>,
-    /// For each completed or aborted message, a transcript of all commands except the body, one per line.
+    /// For each completed or aborted message, a transcript of all commands except the body, one
+    /// per line.
     pub transcripts: Arc<Mutex<Vec<String>>>,
 }
 
