@@ -43,6 +43,8 @@ pub(crate) enum PeerAddressOrigin {
     Proxy,
     /// The address of a trusted proxy making a health check.
     Probe,
+    /// There is no connection: a user of this machine submitted the mail with `sendmail`.
+    Local,
 }
 
 /// The remote address and local listener of a connection.
@@ -85,7 +87,7 @@ impl PeerInfo {
         match self.origin {
             PeerAddressOrigin::Header => Some(self.client.ip()),
             PeerAddressOrigin::Connection => self.client_address(source),
-            PeerAddressOrigin::Proxy | PeerAddressOrigin::Probe => None,
+            PeerAddressOrigin::Proxy | PeerAddressOrigin::Probe | PeerAddressOrigin::Local => None,
         }
     }
 

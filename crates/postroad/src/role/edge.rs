@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ::edge::ClientAddressSource;
+use futures::future::OptionFuture;
 use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +17,7 @@ use super::{
 use crate::config_watch::{self, CatalogReceiver};
 use crate::failure::Failure;
 use crate::settings::Source;
+use crate::spool::pickup::Pickup;
 use crate::{settings, telemetry};
 
 /// The server-to-server SMTP port. Password guessers try it first, so only an EdgePool can enable
@@ -48,7 +50,8 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
         .or(settings.clients_hidden.then_some(hidden));
     config.log_addresses = settings.logs.log_addresses;
     config.resolver = build_resolver(&settings.name_servers, &config_receivers.catalog)?;
-    let (role, ..) = start_edge_role(config, queue, config_receivers.catalog)?;
+    let pickup = settings.spool.spool.map(|dir| Pickup::open(&dir, None));
+    let (role, ..) = start_edge_role(config, queue, config_receivers.catalog, pickup.transpose()?)?;
     run_single_role(role, settings.admin, metrics).await
 }
 
@@ -108,11 +111,12 @@ pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut ed
 }
 
 /// Builds the edge role. Binds its sockets immediately, and also returns their addresses and the
-/// node's HTTP API.
+/// node's HTTP API. With `pickup`, the role also takes the mail in that spool directory.
 pub fn start_edge_role(
     config: edge::Config,
     queue: QueueClient,
     declared: CatalogReceiver,
+    pickup: Option<Pickup>,
 ) -> Result<(Role, Vec<SocketAddr>, edge::HttpApi), Failure> {
     let stop = CancellationToken::new();
     let catalog = declared.clone();
@@ -122,9 +126,10 @@ pub fn start_edge_role(
         edge::Readiness::Ready => Ok(()),
         edge::Readiness::NotReady(reason) => Err(reason.clone()),
     });
+    let pickup = pickup.map(|it| it.run(node.local_submitter(), catalog.clone(), stop.clone()));
     let (probe, http_api) = (probe.with_catalog(catalog), node.http_api());
     let task = Box::pin(async move {
-        node.wait_until_drained().await;
+        tokio::join!(node.wait_until_drained(), OptionFuture::from(pickup));
         Ok(())
     });
     Ok((Role { probe, stop, task }, addresses, http_api))

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::{
     AdminListen, ClientAddresses, ClientNode, LogAddresses, MailName, MailTls, NameServers,
-    parse_listen_address,
+    SpoolFlag, parse_listen_address,
 };
 
 /// Settings of an edge node.
@@ -26,6 +26,8 @@ pub struct Edge {
         value_name = "ADDRESS:PORT"
     )]
     pub listen: Vec<SocketAddr>,
+    #[command(flatten)]
+    pub spool: SpoolFlag,
     /// Same as --client-address Unknown; if both flags are set, --client-address takes precedence
     #[arg(long, env = "POSTROAD_CLIENTS_HIDDEN")]
     pub clients_hidden: bool,

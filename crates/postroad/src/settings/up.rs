@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::{
     ClientAddresses, Disk, LogAddresses, MailName, MailTls, OptionalListenAddress, ResolverFlags,
-    WebListen, parse_listen_address,
+    SpoolFlag, WebListen, parse_listen_address,
 };
 
 /// Settings of `up`.
@@ -40,6 +40,8 @@ pub struct Up {
         value_name = "ADDRESS:PORT"
     )]
     pub listen: Vec<SocketAddr>,
+    #[command(flatten)]
+    pub spool: SpoolFlag,
     #[command(flatten)]
     pub clients: ClientAddresses,
     /// Number of queue replicas, each in its own directory: 1, 3 or 5. Cannot be changed after the

@@ -66,6 +66,16 @@ enum Subcommands {
         #[arg(required = true, value_name = "/PATH=FILE")]
         files: Vec<String>,
     },
+    /// Write the Debian packages of an existing program for this machine's architecture; needs
+    /// cargo-deb
+    Deb {
+        /// A statically linked `postroad`
+        #[arg(value_name = "PROGRAM")]
+        program: PathBuf,
+        /// An existing directory for the packages
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
     /// Write an Operator Lifecycle Manager bundle from the operator's chart; needs helm
     Bundle {
         #[command(flatten)]
@@ -131,6 +141,15 @@ fn main() -> Result<()> {
             };
             write_image(&image, &output.out, created)
         }
+        Subcommands::Deb { program, out } => {
+            let program = InMemoryFile::read_executable("/bin/postroad", &program)?;
+            let mut files = packages::common_files(&program)?;
+            files.push(InMemoryFile {
+                path: "postroad".to_owned(),
+                ..program
+            });
+            packages::write_debian_packages(Arch::host()?, &files, &out, created.as_second())
+        }
         Subcommands::Bundle { settings, out } => {
             let image = Image {
                 name: format!("{DEFAULT_IMAGE_REPOSITORY}-bundle:{VERSION}"),
@@ -178,7 +197,7 @@ fn write_all_artifacts(all: &All, created: Timestamp) -> Result<()> {
         let tarball = packages::build_tarball(built.arch, &files)?;
         tarball.write_under(out)?;
         tarballs.push((built.arch, sha256(&tarball.content)));
-        packages::write_debian_package(built.arch, &files, out, created.as_second())?;
+        packages::write_debian_packages(built.arch, &files, out, created.as_second())?;
     }
     packages::krew_manifest(&all.url, &tarballs)?.write_under(out)?;
     charts::package_charts(&all.repository, &all.build.architectures(), out)?;

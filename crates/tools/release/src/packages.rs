@@ -18,6 +18,12 @@ const SHELL_COMPLETION_FILES: [(&str, &str); 3] = [
     ("zsh", "_postroad"),
 ];
 
+/// Each Debian package, and the flag that selects it in cargo-deb.
+const DEBIAN_PACKAGES: [(&str, Option<&str>); 2] = [
+    ("postroad", None),
+    ("postroad-sendmail", Some("--variant=sendmail")),
+];
+
 /// Returns the files that are the same in every package. `program` is run to generate the man pages
 /// and completions, so it must be built for this machine.
 pub fn common_files(program: &InMemoryFile) -> Result<Vec<InMemoryFile>> {
@@ -75,9 +81,9 @@ pub fn build_tarball(arch: Arch, files: &[InMemoryFile]) -> Result<InMemoryFile>
     ))
 }
 
-/// Writes a Debian package of `files` into the directory `out`. `crates/postroad/Cargo.toml`
+/// Writes the Debian packages of `files` into the directory `out`. `crates/postroad/Cargo.toml`
 /// defines where each file is installed.
-pub fn write_debian_package(
+pub fn write_debian_packages(
     arch: Arch,
     files: &[InMemoryFile],
     out: &Path,
@@ -93,20 +99,20 @@ pub fn write_debian_package(
                 .join("release"),
         )?;
     }
-    let package = std::path::absolute(out.join(format!("postroad_{VERSION}-1_{arch}.deb")))?;
-    let mut deb = cargo();
-    deb.args(["deb", "--package=postroad", "--no-build", "--no-strip"])
-        .args([
-            "--no-dbgsym",
-            "--locked",
-            "--target",
-            &arch.rust_target_triple(),
-        ])
-        .arg("--output")
-        .arg(package)
-        .env("CARGO_TARGET_DIR", staging.path())
-        .env("SOURCE_DATE_EPOCH", created_seconds.to_string());
-    run_for_stdout(&mut deb).map(drop)
+    for (name, variant) in DEBIAN_PACKAGES {
+        let package = std::path::absolute(out.join(format!("{name}_{VERSION}-1_{arch}.deb")))?;
+        let mut deb = cargo();
+        deb.args(["deb", "--package=postroad", "--no-build", "--no-strip"])
+            .args(["--no-dbgsym", "--locked"])
+            .args(["--target", &arch.rust_target_triple()])
+            .args(variant)
+            .arg("--output")
+            .arg(package)
+            .env("CARGO_TARGET_DIR", staging.path())
+            .env("SOURCE_DATE_EPOCH", created_seconds.to_string());
+        run_for_stdout(&mut deb)?;
+    }
+    Ok(())
 }
 
 /// Builds the krew manifest that installs the kubectl plugin. `tarballs` holds each architecture's

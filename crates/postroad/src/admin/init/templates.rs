@@ -59,6 +59,7 @@ spec:
   domain: {relay_domain_yaml}
   outbound:
     # Networks that may send without logging in, such as [10.0.0.0/8]. Other clients need an account.
+    # Add 127.0.0.1/32 to let the users of this machine send, also with the sendmail command.
     networks: []
     dkim:
       mode: Imported

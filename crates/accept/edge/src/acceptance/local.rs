@@ -1,0 +1,252 @@
+//! Takes mail from a user of this machine through the acceptance path, as if from a client at
+//! 127.0.0.1. As in SMTP, a refused recipient does not affect the others.
+
+use std::collections::HashSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use aws_lc_rs::digest;
+use bytes::{Bytes, BytesMut};
+use message::trace::ReceivedProtocol;
+use message::{
+    AddressError, Envelope, Mailbox, MessageDsnParams, RecipientDsnParams, Reply, ReversePath,
+};
+use policy::Refusal;
+use smtp::server::SubmittedContent;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use super::{IdempotencyKey, MailClient, MailTransaction, MessageOutcome};
+use crate::client::{PeerAddressOrigin, PeerInfo};
+use crate::node::EdgeNodeState;
+
+/// Bytes read and processed in one step.
+const READ_BYTES: usize = 64 << 10;
+/// Shown as the listener in logs and traces.
+const LISTENER_NAME: &str = "sendmail";
+
+/// Submits mail to an edge node in the same process.
+#[derive(Clone)]
+pub struct LocalSubmitter {
+    pub(crate) node: Arc<EdgeNodeState>,
+}
+
+/// The envelope of a local user's message. Addresses are unchecked, and may lack a domain.
+#[derive(Debug)]
+pub struct LocalMessage {
+    /// The user's numeric ID, which is recorded as the HELO name.
+    pub user_id: u32,
+    /// Identifies the message. Submitting it again for the same recipients queues nothing, for as
+    /// long as the queue remembers idempotency keys.
+    pub key: String,
+    /// Empty for the null sender.
+    pub sender: String,
+    /// The DSN parameters of the message.
+    pub dsn: MessageDsnParams,
+    /// The recipients with their DSN parameters.
+    pub recipients: Vec<(String, RecipientDsnParams)>,
+    /// The size of the content, so that an oversized message is not read.
+    pub content_bytes: u64,
+}
+
+/// The state of one attempt to submit a message.
+struct LocalTransaction<'a> {
+    client: &'a MailClient,
+    message: &'a LocalMessage,
+    helo: String,
+    transaction: MailTransaction,
+    envelope: Envelope,
+}
+
+impl LocalSubmitter {
+    /// Returns for each recipient whether the message is queued, or else the refusal. An unknown
+    /// outcome counts as a temporary refusal.
+    pub async fn submit(
+        &self,
+        message: LocalMessage,
+        content: impl AsyncRead + Unpin,
+    ) -> Vec<Result<(), Reply>> {
+        let peer = PeerInfo {
+            client: (Ipv4Addr::LOCALHOST, 0).into(),
+            origin: PeerAddressOrigin::Local,
+            listener: LISTENER_NAME.into(),
+            port: 0,
+        };
+        let client = MailClient::new(self.node.clone(), peer, None);
+        let mut local = match LocalTransaction::begin(&client, &message).await {
+            Ok(local) => local,
+            Err(reply) => return vec![Err(reply); message.recipients.len()],
+        };
+        let mut results = local.add_recipients().await;
+        if results.iter().any(Result::is_ok) {
+            let key = idempotency_key(&message, &results);
+            let queued = local.queue(key, content).await;
+            let accepted = results.iter_mut().filter(|result| result.is_ok());
+            accepted.for_each(|result| result.clone_from(&queued));
+        }
+        results
+    }
+}
+
+impl<'a> LocalTransaction<'a> {
+    async fn begin(
+        client: &'a MailClient,
+        message: &'a LocalMessage,
+    ) -> Result<LocalTransaction<'a>, Reply> {
+        let catalog = client.require_catalog().map_err(|it| it.reply())?;
+        // Only a submitter's mail has its header repaired and can have an idempotency key.
+        if !policy::is_submitter(&catalog, &client.policy_context()) {
+            let advice = "add 127.0.0.1/32 to outbound.networks of a RelayDomain";
+            return Err(Reply::relay_denied().with_detail(advice));
+        }
+        let bytes_max = client.node.settings().message_size;
+        if message.content_bytes > bytes_max {
+            return Err(Reply::too_large().with_detail(format!("the limit is {bytes_max} bytes")));
+        }
+        // The decisions below depend on the queue's format.
+        let reached = client.wait_for_option_support().await;
+        reached.map_err(|refusal| refusal.reply)?;
+        let sender = match message.sender.as_str() {
+            "" => ReversePath::Null,
+            text => ReversePath::Mailbox(
+                parse_address(client, text, None)
+                    .map_err(|detail| Reply::bad_sender().with_detail(detail))?,
+            ),
+        };
+        let transaction = client.begin_transaction(sender.clone(), 0);
+        Ok(LocalTransaction {
+            client,
+            message,
+            helo: format!("uid-{}.localhost", message.user_id),
+            transaction: transaction.map_err(|refusal| refusal.reply)?,
+            envelope: Envelope::new(sender),
+        })
+    }
+
+    async fn add_recipients(&mut self) -> Vec<Result<(), Reply>> {
+        let (mut results, mut accepted) = (Vec::new(), HashSet::new());
+        for (address, dsn) in &self.message.recipients {
+            let sender = self.envelope.return_path.mailbox();
+            results.push(match parse_address(self.client, address, sender) {
+                Err(detail) => Err(Reply::bad_recipient().with_detail(detail)),
+                Ok(mailbox) if accepted.contains(&mailbox) => Ok(()),
+                Ok(mailbox) => {
+                    let added = self.add_recipient(&mailbox, dsn).await;
+                    accepted.extend(added.is_ok().then_some(mailbox));
+                    added
+                }
+            });
+            // Checks seldom wait, and thousands of them must not hold up other tasks.
+            tokio::task::coop::consume_budget().await;
+        }
+        results
+    }
+
+    async fn add_recipient(
+        &mut self,
+        mailbox: &Mailbox,
+        dsn: &RecipientDsnParams,
+    ) -> Result<(), Reply> {
+        let (client, position) = (self.client, self.envelope.recipients.len());
+        if position >= client.node.settings().recipients {
+            return Err(Refusal::too_many_recipients().reply());
+        }
+        let stores_dsn = client.node.appender.supports_split_messages();
+        let dsn = Some(dsn).filter(|_| stores_dsn).cloned();
+        let (dsn, nothing) = (dsn.unwrap_or_default(), std::future::ready(()));
+        let added = client.add_recipient(&mut self.transaction, mailbox, &dsn, &self.helo, nothing);
+        added.await.map_err(|refusal| refusal.reply)?;
+        self.envelope.recipients.push(mailbox.clone());
+        if !dsn.is_empty() {
+            self.envelope.recipient_dsn.insert(position, dsn);
+        }
+        Ok(())
+    }
+
+    async fn queue(
+        mut self,
+        key: IdempotencyKey,
+        mut input: impl AsyncRead + Unpin,
+    ) -> Result<(), Reply> {
+        let (client, transaction) = (self.client, &mut self.transaction);
+        let (appender, mut envelope) = (client.node.appender.clone(), self.envelope);
+        if appender.supports_split_messages() {
+            envelope.dsn = self.message.dsn.clone();
+        }
+        envelope.smtputf8 =
+            !envelope.return_path.is_ascii() || !envelope.recipients.iter().all(Mailbox::is_ascii);
+        let protocol = ReceivedProtocol {
+            utf8: envelope.smtputf8,
+            ..ReceivedProtocol::default()
+        };
+        transaction.requested_options.idempotency = Some(key);
+        let bytes_max = client.node.settings().message_size;
+        let (given, helo) = (envelope.clone(), &self.helo);
+        let begun = client.begin_content(transaction, given, helo, protocol, appender, bytes_max);
+        begun.map_err(|refusal| refusal.reply)?;
+
+        let mut content = SubmittedContent::new(bytes_max);
+        loop {
+            let mut piece = BytesMut::with_capacity(READ_BYTES);
+            let read = input.read_buf(&mut piece).await;
+            let piece = match read.map_err(|error| Reply::try_again().with_detail(error))? {
+                0 if content.is_within_line() => Bytes::from_static(b"\r\n"),
+                0 => break,
+                _ => piece.freeze(),
+            };
+            let piece = content.push(piece)?;
+            client.push_content(transaction, &piece).await;
+        }
+        let commit = content.finish(envelope.into());
+        match client.finish_message(transaction, commit).await {
+            MessageOutcome::Queued(_) | MessageOutcome::Duplicate(_) => Ok(()),
+            MessageOutcome::Refused(refusal) => Err(refusal.reply),
+            MessageOutcome::KeyConflict | MessageOutcome::Unknown => {
+                Err(Reply::queue_unreachable())
+            }
+        }
+    }
+}
+
+/// Why an address of a local message is unusable.
+#[derive(Debug, thiserror::Error)]
+enum LocalAddressError {
+    #[error(transparent)]
+    Invalid(#[from] AddressError),
+    #[error("{}", policy::NO_DEFAULT_DOMAIN)]
+    NoDefaultDomain,
+}
+
+/// Parses an address and adds the default domain. `sender` is `None` for the sender itself.
+fn parse_address(
+    client: &MailClient,
+    text: &str,
+    sender: Option<&Mailbox>,
+) -> Result<Mailbox, LocalAddressError> {
+    match Mailbox::parse(text, true) {
+        Err(AddressError::NoDomain) => {
+            let domain = client.default_domain(sender);
+            let domain = domain.ok_or(LocalAddressError::NoDefaultDomain)?;
+            Ok(Mailbox::parse(&format!("{text}@{domain}"), true)?)
+        }
+        parsed => Ok(parsed?),
+    }
+}
+
+/// Derives a key from the message and its accepted recipients. A key for the message alone would
+/// drop a recipient that is accepted only at a later attempt.
+fn idempotency_key(message: &LocalMessage, results: &[Result<(), Reply>]) -> IdempotencyKey {
+    let mut context = digest::Context::new(&digest::SHA256);
+    context.update(format!("{} {}", message.user_id, message.key).as_bytes());
+    for ((address, _), result) in message.recipients.iter().zip(results) {
+        if result.is_ok() {
+            context.update(format!("\n{address}").as_bytes());
+        }
+    }
+    let hash = context.finish();
+    IdempotencyKey {
+        text: hash.as_ref().iter().map(|it| format!("{it:02x}")).collect(),
+        message_number: 0,
+        // It gives way to a key in the header, and mail still flows during an upgrade.
+        is_implicit: true,
+    }
+}

@@ -1,0 +1,315 @@
+//! Makes an envelope and a message from the options and standard input.
+
+use std::collections::HashSet;
+use std::io::BufRead;
+
+use message::header::{Field, field_name, split_fields};
+use message::mime::{FieldWriter, address_spans};
+use message::submission::{DefaultHeaderFields, SubmissionHeaderFixer, is_field_signed};
+use message::{AddressError, DsnNotifyFlags, Mailbox};
+
+use super::error::SendmailError;
+use super::options::Options;
+use super::user::LocalUser;
+use crate::spool::{SpoolEnvelope, SpoolRecipient};
+
+/// Maximum bytes of a message: the largest limit that a relay can be configured with.
+pub const MESSAGE_BYTES_MAX: u64 = 128 << 20;
+/// Maximum characters of the sender's full name. More would not fit on a header line.
+const FULL_NAME_CHARS_MAX: usize = 200;
+
+const RECIPIENT_FIELDS: [&str; 3] = ["To", "Cc", "Bcc"];
+/// These replace [`RECIPIENT_FIELDS`] in a message that is sent again (RFC 5322 section 3.6.6).
+const RESENT_RECIPIENT_FIELDS: [&str; 3] = ["Resent-To", "Resent-Cc", "Resent-Bcc"];
+const HIDDEN_FIELDS: [&str; 2] = ["Bcc", "Resent-Bcc"];
+
+/// Reads a message and returns it with CRLF line endings. Unless `ignores_dot` is set, a line with
+/// a single dot ends it.
+pub fn read_message(input: impl BufRead, ignores_dot: bool) -> Result<Vec<u8>, SendmailError> {
+    let (mut input, mut content) = (input.take(MESSAGE_BYTES_MAX + 1), Vec::new());
+    loop {
+        let start = content.len();
+        let read = input.read_until(b'\n', &mut content);
+        if read.map_err(SendmailError::Input)? == 0 {
+            return Ok(content);
+        }
+        content.pop_if(|byte| *byte == b'\n');
+        // A program that converts CRLF once more produces several carriage returns.
+        while content.len() > start && content.pop_if(|byte| *byte == b'\r').is_some() {}
+        if !ignores_dot && content[start..] == *b"." {
+            content.truncate(start);
+            return Ok(content);
+        }
+        content.extend_from_slice(b"\r\n");
+        if content.len() as u64 > MESSAGE_BYTES_MAX || input.limit() == 0 {
+            return Err(SendmailError::TooLarge);
+        }
+    }
+}
+
+/// A message whose header has been located.
+pub struct InputMessage<'a> {
+    /// The header block as given. Empty if the input is only a body.
+    header: &'a [u8],
+    body: &'a [u8],
+}
+
+impl<'a> InputMessage<'a> {
+    /// Finds the body where the relay would. Program output such as `ERROR: disk full` must not
+    /// become a header field when From is put before it.
+    pub fn new(content: &'a [u8]) -> InputMessage<'a> {
+        let mut fixer = SubmissionHeaderFixer::new(DefaultHeaderFields {
+            from: None,
+            date: String::new(),
+            message_id: String::new(),
+        });
+        let fixed = fixer.push(content).unwrap_or_else(|| fixer.finish());
+        let body_bytes = fixed.content.len() - fixed.header.size;
+        let (header, body) = content.split_at(content.len().saturating_sub(body_bytes));
+        InputMessage { header, body }
+    }
+
+    /// Returns the fields, without an mbox separator and the blank line.
+    fn fields(&self) -> impl Iterator<Item = Field<'a>> {
+        split_fields(self.header).filter(|field| field_name(field.whole).is_some())
+    }
+
+    /// Returns the address lists that `-t` sends to.
+    fn recipient_lists(&self) -> impl Iterator<Item = &'a [u8]> {
+        let mut fields = self.fields();
+        let names = if fields.any(|field| has_any_name(&field, &RESENT_RECIPIENT_FIELDS)) {
+            RESENT_RECIPIENT_FIELDS
+        } else {
+            RECIPIENT_FIELDS
+        };
+        let fields = self.fields();
+        let lists = fields.filter(move |field| has_any_name(field, &names));
+        lists.map(|field| field.value)
+    }
+
+    /// Returns the message without blind copies, and with From and Date. The relay would add both,
+    /// but it knows neither the user's name nor when the message was written.
+    pub fn complete(&self, author: &str, full_name: &str, unix_ms: u64) -> Vec<u8> {
+        let is_signed = |name: &str| is_field_signed(self.header, name);
+        let is_missing = |name: &str| {
+            let mut named = self.fields().filter(|it| it.has_name(name.as_bytes()));
+            named.all(|field| field.value.trim_ascii().is_empty()) && !is_signed(name)
+        };
+        let mut hidden = HIDDEN_FIELDS.to_vec();
+        hidden.retain(|name| !is_signed(name));
+        let mut content = Vec::with_capacity(self.header.len() + self.body.len());
+        for field in self.fields().filter(|field| !has_any_name(field, &hidden)) {
+            content.extend_from_slice(field.whole);
+        }
+        if is_missing("From") {
+            write_from(author, full_name, &mut content);
+        }
+        if is_missing("Date") {
+            let date = message::time::format_rfc5322_date(unix_ms);
+            content.extend_from_slice(format!("Date: {date}\r\n").as_bytes());
+        }
+        content.extend_from_slice(b"\r\n");
+        content.extend_from_slice(self.body);
+        content
+    }
+}
+
+fn has_any_name(field: &Field<'_>, names: &[&str]) -> bool {
+    names.iter().any(|name| field.has_name(name.as_bytes()))
+}
+
+fn write_from(address: &str, full_name: &str, out: &mut Vec<u8>) {
+    let name = full_name.chars().take(FULL_NAME_CHARS_MAX);
+    let name: String = name.map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let name = name.trim();
+    let mut field = FieldWriter::begin_field(b"From", out);
+    if !name.is_ascii() {
+        field.write_encoded_words(b" ", name);
+    } else if !name.chars().all(|c| c.is_ascii_alphanumeric() || c == ' ') {
+        let escaped = name.replace('\\', "\\\\").replace('"', "\\\"");
+        field.write_word(b" ", format!("\"{escaped}\"").as_bytes());
+    } else if !name.is_empty() {
+        field.write_word(b" ", name.as_bytes());
+    }
+    field.write_word(b" ", format!("<{address}>").as_bytes());
+    field.end_field();
+}
+
+/// Builds the envelope. Each recipient appears once.
+pub fn build_envelope(
+    options: &Options,
+    user: &LocalUser,
+    message: &InputMessage<'_>,
+) -> Result<SpoolEnvelope, SendmailError> {
+    let sender = match options.sender.as_deref().map(str::trim) {
+        None => user.login.clone(),
+        Some("" | "<>") => String::new(),
+        Some(text) => match &parse_addresses(text.as_bytes())?[..] {
+            [only] => only.clone(),
+            _ => return Err(SendmailError::InvalidValue('f', "one address")),
+        },
+    };
+    let mut lists: Vec<&[u8]> = options.recipients.iter().map(String::as_bytes).collect();
+    if options.reads_recipients {
+        lists.extend(message.recipient_lists());
+    }
+    let (mut recipients, mut seen) = (Vec::new(), HashSet::new());
+    for list in lists {
+        for address in parse_addresses(list)? {
+            if seen.insert(address.clone()) {
+                recipients.push(SpoolRecipient {
+                    address,
+                    notify: options.notify.map(DsnNotifyFlags::bits),
+                    orcpt: String::new(),
+                });
+            }
+        }
+        if recipients.len() > SpoolEnvelope::RECIPIENTS_MAX {
+            return Err(SendmailError::TooManyRecipients);
+        }
+    }
+    if recipients.is_empty() {
+        return Err(SendmailError::NoRecipients);
+    }
+    Ok(SpoolEnvelope {
+        sender,
+        recipients,
+        returns_body: options.returns_body,
+        envid: options.envid.clone(),
+    })
+}
+
+/// Returns the addresses of a list. In a list without names, spaces also separate addresses, as in
+/// `sendmail "$RECIPIENTS"`.
+fn parse_addresses(list: &[u8]) -> Result<Vec<String>, SendmailError> {
+    let texts: Vec<&[u8]> = if list.iter().any(|byte| b"<(\":".contains(byte)) {
+        address_spans(list).map(|span| &list[span.range]).collect()
+    } else {
+        let words = list.split(|byte| byte.is_ascii_whitespace() || b",;".contains(byte));
+        words.filter(|word| !word.is_empty()).collect()
+    };
+    let parse = |text: &[u8]| {
+        let address = String::from_utf8_lossy(text).into_owned();
+        let checked = if address.contains(char::REPLACEMENT_CHARACTER) {
+            Err(AddressError::BadLocalPart)
+        } else {
+            check_address(&address)
+        };
+        match checked {
+            Ok(()) => Ok(address),
+            Err(error) => Err(SendmailError::InvalidAddress(address, error)),
+        }
+    };
+    texts.into_iter().map(parse).collect()
+}
+
+/// Checks an address, which need not have a domain.
+pub fn check_address(address: &str) -> Result<(), AddressError> {
+    match Mailbox::parse(address, true) {
+        Err(AddressError::NoDomain) => Mailbox::parse(&format!("{address}@localhost"), true),
+        parsed => parsed,
+    }
+    .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sendmail::options::Mode;
+
+    const DATE: &str = "Date: Thu, 01 Jan 1970 00:00:00 +0000\r\n";
+
+    fn read(input: &str, ignores_dot: bool) -> String {
+        String::from_utf8(read_message(input.as_bytes(), ignores_dot).unwrap()).unwrap()
+    }
+
+    fn complete(input: &str, full_name: &str) -> String {
+        let content = read(input, true);
+        let completed = InputMessage::new(content.as_bytes()).complete("ann", full_name, 0);
+        let date = message::time::format_rfc5322_date(0);
+        let text = String::from_utf8(completed).unwrap();
+        text.replace(&format!("Date: {date}\r\n"), DATE)
+    }
+
+    fn envelope(arguments: &[&str], input: &str) -> Result<String, SendmailError> {
+        let options = Options::parse(Mode::Send, arguments.iter().map(|it| it.to_string()))?;
+        let user = LocalUser {
+            login: "ann".into(),
+            full_name: String::new(),
+        };
+        let content = read(input, true);
+        let built = build_envelope(&options, &user, &InputMessage::new(content.as_bytes()))?;
+        let recipients: Vec<&str> = built.recipients.iter().map(|it| &*it.address).collect();
+        Ok(format!("{} > {}", built.sender, recipients.join(" ")))
+    }
+
+    #[test]
+    fn a_single_dot_ends_the_message_unless_it_is_ignored() {
+        for input in ["a\n..\n\n.\nb", "a\r\n..\r\n\r\r\n.\r\nb\r\n"] {
+            assert_eq!(read(input, false), "a\r\n..\r\n\r\n");
+            assert_eq!(read(input, true), "a\r\n..\r\n\r\n.\r\nb\r\n");
+        }
+        assert_eq!(read("", false), "");
+    }
+
+    #[test]
+    fn from_and_date_are_added_and_blind_copies_removed() {
+        let added = format!("From: Ann Lee <ann>\r\n{DATE}\r\n");
+        for (input, expected) in [
+            ("", added.clone()),
+            ("ERROR: full\n", format!("{added}ERROR: full\r\n")),
+            ("\nTo: x\n", format!("{added}To: x\r\n")),
+            (
+                "From a@b.example Thu Dec 17 10:00:00 2026\nBCC: a,\n b\nTo: x\ntext\n",
+                format!("To: x\r\n{added}text\r\n"),
+            ),
+            (
+                "from: b\nDate: today\nX-Postroad-Tag: t\n\nBcc: c\n",
+                "from: b\r\nDate: today\r\nX-Postroad-Tag: t\r\n\r\nBcc: c\r\n".into(),
+            ),
+        ] {
+            assert_eq!(complete(input, "Ann Lee"), expected, "{input}");
+        }
+    }
+
+    #[test]
+    fn a_full_name_stays_a_display_name() {
+        for (name, written) in [
+            ("", "<ann>"),
+            ("Lee, \"A\" <x@y>", "\"Lee, \\\"A\\\" <x@y>\" <ann>"),
+            ("a\r\nBcc: b", "\"a  Bcc: b\" <ann>"),
+            ("Zoë", "=?utf-8?q?Zo=C3=AB?= <ann>"),
+        ] {
+            assert_eq!(complete("", name), format!("From: {written}\r\n{DATE}\r\n"));
+        }
+    }
+
+    #[test]
+    fn recipients_come_from_the_arguments_and_with_t_from_the_header() {
+        let header = "To: \"Lee, B\" <b@x.example>,\n root (Admin)\nCC: c\nBcc: d, c\n\nTo: body\n";
+        let resent = format!("Resent-To: e\nResent-Bcc: f\n{header}");
+        for (arguments, input, expected) in [
+            (&["a, b c@x.example"][..], header, "ann > a b c@x.example"),
+            (&["-t", "a"], header, "ann > a b@x.example root c d"),
+            (&["-t", "-f", "<>"], &resent, " > e f"),
+            (&["-f", "B <b@x.example>", "a"], "", "b@x.example > a"),
+        ] {
+            assert_eq!(envelope(arguments, input).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn bad_addresses_are_refused() {
+        let many: Vec<String> = (0..=10_000).map(|n| format!("u{n}")).collect();
+        for (arguments, code) in [
+            (&["-t"][..], 64),
+            (&["-f", "a b", "c"], 64),
+            (&["a", "b@"], 65),
+            (&["<a\r\nRCPT TO:b>"], 65),
+            (&[&many.join(",")], 65),
+        ] {
+            let error = envelope(arguments, "To: undisclosed-recipients:;\n").unwrap_err();
+            assert_eq!(error.exit_code(), code, "{error}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The errors of `sendmail`, and their exit codes from `sysexits.h`.
+
+use std::io;
+use std::path::PathBuf;
+
+use message::{AddressError, Reply};
+
+use super::compose::MESSAGE_BYTES_MAX;
+use crate::failure::Failure;
+use crate::spool::SpoolEnvelope;
+
+const EX_USAGE: u8 = 64;
+const EX_DATAERR: u8 = 65;
+const EX_NOUSER: u8 = 67;
+const EX_UNAVAILABLE: u8 = 69;
+const EX_IOERR: u8 = 74;
+const EX_TEMPFAIL: u8 = 75;
+const EX_CONFIG: u8 = 78;
+
+#[derive(Debug, thiserror::Error)]
+pub enum SendmailError {
+    #[error("unknown option {0}; `postroad sendmail --help` lists the options")]
+    UnknownOption(String),
+    #[error("the option {0} is not supported; {1}")]
+    UnsupportedOption(String, &'static str),
+    #[error("the option -{0} needs a value")]
+    MissingValue(char),
+    #[error("invalid value for -{0}; expected {1}")]
+    InvalidValue(char, &'static str),
+    #[error("unexpected argument `{0}`; this mode takes no recipients")]
+    UnexpectedArgument(String),
+    #[error("no recipients; name them on the command line, or use -t and a To field")]
+    NoRecipients,
+    #[error("invalid address `{0}`: {1}; the message was not sent")]
+    InvalidAddress(String, AddressError),
+    #[error(
+        "the message has more than {} recipients; split it",
+        SpoolEnvelope::RECIPIENTS_MAX
+    )]
+    TooManyRecipients,
+    #[error("the message is larger than {} MiB and was not sent", MESSAGE_BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("cannot read the message: {0}")]
+    Input(io::Error),
+    #[error(
+        "cannot use the spool directory {dir}: {1}; check that it exists and that its disk has room",
+        dir = .0.display()
+    )]
+    Spool(PathBuf, io::Error),
+    #[error(
+        "cannot submit the message to {0}: {1}; start the relay, or set POSTROAD_SERVER to its \
+         address"
+    )]
+    Server(String, io::Error),
+    #[error("the relay did not accept the message: {0}")]
+    MessageRefused(Reply),
+    #[error("the relay did not accept the recipient {0}, so nothing was sent: {1}")]
+    RecipientRefused(String, Reply),
+    #[error("no relay picks up mail from {}; start it with --spool", .0.display())]
+    NoPickup(PathBuf),
+    #[error("{0}")]
+    Unavailable(Failure),
+    #[error("{0}")]
+    Config(Failure),
+}
+
+impl SendmailError {
+    pub fn exit_code(&self) -> u8 {
+        use SendmailError::*;
+        match self {
+            UnknownOption(_)
+            | UnsupportedOption(..)
+            | MissingValue(_)
+            | InvalidValue(..)
+            | UnexpectedArgument(_)
+            | NoRecipients => EX_USAGE,
+            InvalidAddress(..) | TooManyRecipients | TooLarge => EX_DATAERR,
+            RecipientRefused(_, reply) if reply.is_permanent() => EX_NOUSER,
+            MessageRefused(reply) if reply.is_permanent() => EX_UNAVAILABLE,
+            NoPickup(_) | Unavailable(_) => EX_UNAVAILABLE,
+            Input(_) => EX_IOERR,
+            Spool(..) | Server(..) | MessageRefused(_) | RecipientRefused(..) => EX_TEMPFAIL,
+            Config(_) => EX_CONFIG,
+        }
+    }
+}

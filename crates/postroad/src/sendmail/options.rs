@@ -1,0 +1,226 @@
+//! Parses the command line of `sendmail` as GNU getopt does: options can be combined, a value can
+//! be attached, and recipients can come first.
+
+use message::{DsnNotifyFlags, MessageDsnParams};
+
+use super::error::SendmailError;
+
+/// Options that have a value and no effect here: other mail servers' settings, the body type
+/// (which is detected), the hop count and log settings.
+const IGNORED_WITH_VALUE: &str = "ABCLOXdehp";
+/// Options without a value and without an effect here.
+const IGNORED_FLAGS: &str = "GUmn";
+const OPTIONS_WITH_VALUE: &str = "FNRVbfor";
+
+/// What the command does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    #[default]
+    Send,
+    Smtp,
+    ListQueue,
+    CheckAliases,
+    Flush,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    pub mode: Mode,
+    pub sender: Option<String>,
+    pub full_name: Option<String>,
+    /// Each is an address list.
+    pub recipients: Vec<String>,
+    pub reads_recipients: bool,
+    pub ignores_dot: bool,
+    pub is_verbose: bool,
+    pub notify: Option<DsnNotifyFlags>,
+    pub returns_body: Option<bool>,
+    /// As xtext, or empty.
+    pub envid: String,
+}
+
+impl Options {
+    /// Parses the arguments after the program name. `mode` is the one that this name implies.
+    pub fn parse(
+        mode: Mode,
+        arguments: impl IntoIterator<Item = String>,
+    ) -> Result<Options, SendmailError> {
+        let mut options = Options {
+            mode,
+            ..Options::default()
+        };
+        let mut arguments = arguments.into_iter();
+        while let Some(argument) = arguments.next() {
+            match argument.strip_prefix('-') {
+                Some("-") => options.recipients.extend(arguments.by_ref()),
+                Some(long) if long.starts_with('-') => {
+                    return Err(SendmailError::UnknownOption(argument));
+                }
+                Some(letters) if !letters.is_empty() => {
+                    options.apply_letters(letters, &mut arguments)?;
+                }
+                _ => options.recipients.push(argument),
+            }
+        }
+        if options.mode != Mode::Send
+            && let Some(extra) = options.recipients.first()
+        {
+            return Err(SendmailError::UnexpectedArgument(extra.clone()));
+        }
+        Ok(options)
+    }
+
+    fn apply_letters(
+        &mut self,
+        letters: &str,
+        arguments: &mut impl Iterator<Item = String>,
+    ) -> Result<(), SendmailError> {
+        for (at, letter) in letters.char_indices() {
+            let rest = &letters[at + letter.len_utf8()..];
+            match letter {
+                't' => self.reads_recipients = true,
+                'i' => self.ignores_dot = true,
+                'v' => self.is_verbose = true,
+                'I' => self.mode = Mode::CheckAliases,
+                'q' if rest.is_empty() || rest == "v" => self.mode = Mode::Flush,
+                // The interval between queue runs of a daemon.
+                'q' if rest.starts_with(|c: char| c.is_ascii_digit()) => break,
+                'q' => return Err(unsupported("-q", rest, "use `postroad queue retry`")),
+                _ if IGNORED_FLAGS.contains(letter) => {}
+                _ if OPTIONS_WITH_VALUE.contains(letter) || IGNORED_WITH_VALUE.contains(letter) => {
+                    let attached = (!rest.is_empty()).then(|| rest.to_owned());
+                    let value = attached.or_else(|| arguments.next());
+                    return self.apply(letter, value.ok_or(SendmailError::MissingValue(letter))?);
+                }
+                _ => return Err(SendmailError::UnknownOption(format!("-{letter}"))),
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, letter: char, value: String) -> Result<(), SendmailError> {
+        let invalid = |expected| SendmailError::InvalidValue(letter, expected);
+        match letter {
+            'f' | 'r' => self.sender = Some(value),
+            'F' => self.full_name = Some(value),
+            'o' => self.ignores_dot |= value == "i",
+            'O' => {
+                let setting = value.to_ascii_lowercase();
+                self.ignores_dot |= matches!(&*setting, "ignoredots" | "ignoredots=true");
+            }
+            'b' => self.mode = parse_mode(&value)?,
+            'N' => {
+                let notify = DsnNotifyFlags::parse(&value.replace(' ', ""));
+                let expected = "never, or a list of success, failure and delay";
+                self.notify = Some(notify.ok_or(invalid(expected))?);
+            }
+            'R' => {
+                self.returns_body = Some(match &*value.to_ascii_lowercase() {
+                    "full" => true,
+                    "hdrs" => false,
+                    _ => return Err(invalid("full or hdrs")),
+                });
+            }
+            'V' => {
+                self.envid = encode_xtext(&value);
+                if !MessageDsnParams::is_valid_envid(&self.envid) {
+                    return Err(invalid("an ID of 1 to 100 characters"));
+                }
+            }
+            // Postfix's option for VERP. Ignoring it would hide which recipient a bounce is about.
+            'X' if value.starts_with('V') && value.len() <= 3 => {
+                return Err(unsupported("-X", &value, "send one message per recipient"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn parse_mode(value: &str) -> Result<Mode, SendmailError> {
+    let advice = match value {
+        "m" => return Ok(Mode::Send),
+        "s" => return Ok(Mode::Smtp),
+        "p" => return Ok(Mode::ListQueue),
+        "i" => return Ok(Mode::CheckAliases),
+        "d" | "D" | "l" => "start the relay with `postroad up`",
+        "v" | "t" => "use `postroad check --from ADDRESS --to ADDRESS`",
+        _ => "use -bm, -bs, -bp or -bi",
+    };
+    Err(unsupported("-b", value, advice))
+}
+
+fn unsupported(option: &str, value: &str, advice: &'static str) -> SendmailError {
+    SendmailError::UnsupportedOption(format!("{option}{value}"), advice)
+}
+
+/// Encodes text as xtext (RFC 3461 section 4).
+fn encode_xtext(text: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'!'..=b'~' if byte != b'+' && byte != b'=' => char::from(byte).to_string(),
+        _ => format!("+{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Options, SendmailError> {
+        Options::parse(Mode::Send, line.split(' ').map(str::to_owned))
+    }
+
+    #[test]
+    fn parses_what_common_programs_pass() {
+        let cron = parse("-FCronDaemon -i -B8BITMIME -oem root").unwrap();
+        assert_eq!(cron.full_name.as_deref(), Some("CronDaemon"));
+        assert!(cron.ignores_dot && !cron.reads_recipients);
+        assert_eq!(cron.recipients, ["root"]);
+
+        let cronie = parse("-FCronDaemon -i -odi -oem -oi -t -f root").unwrap();
+        assert!(cronie.reads_recipients && cronie.recipients.is_empty());
+        assert_eq!(cronie.sender.as_deref(), Some("root"));
+
+        let mixed = parse("ann -tifa@b.example -Am -h 9 -q30m -U -- -bob -t").unwrap();
+        assert!(mixed.reads_recipients && mixed.ignores_dot && mixed.mode == Mode::Send);
+        assert_eq!(mixed.sender.as_deref(), Some("a@b.example"));
+        assert_eq!(mixed.recipients, ["ann", "-bob", "-t"]);
+
+        assert!(!parse("-oem -odb ann").unwrap().ignores_dot);
+        let dsn = parse("-N success,delay -R hdrs -V a+b=é ann").unwrap();
+        assert_eq!(dsn.notify.unwrap().to_string(), "SUCCESS,DELAY");
+        assert_eq!(dsn.returns_body, Some(false));
+        assert_eq!(dsn.envid, "a+2Bb+3D+C3+A9");
+
+        for (line, mode) in [
+            ("-bs", Mode::Smtp),
+            ("-b p", Mode::ListQueue),
+            ("-I", Mode::CheckAliases),
+            ("-v -q", Mode::Flush),
+        ] {
+            assert_eq!(parse(line).unwrap().mode, mode, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_command_line_is_a_usage_error_that_names_the_option() {
+        for (line, named) in [
+            ("-z ann", "-z"),
+            ("-é", "-é"),
+            ("--to=ann", "--to=ann"),
+            ("ann -f", "-f"),
+            ("-N sometimes ann", "-N"),
+            ("-R all ann", "-R"),
+            ("-bd", "postroad up"),
+            ("-bv ann", "postroad check"),
+            ("-qRexample.com", "postroad queue retry"),
+            ("-XV ann", "-XV"),
+            ("-bp ann", "ann"),
+        ] {
+            let error = parse(line).unwrap_err();
+            assert!(error.to_string().contains(named), "{line}: {error}");
+            assert_eq!(error.exit_code(), 64, "{line}");
+        }
+    }
+}

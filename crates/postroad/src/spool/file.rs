@@ -1,0 +1,184 @@
+//! The format of a message file and of its status. A message file is one line of JSON with the
+//! envelope, followed by the content. Any user can write one, so nothing in it is trusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use message::{DsnNotifyFlags, MessageDsnParams, RecipientDsnParams, ReturnContent, Ulid};
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+
+use super::{Spool, SpoolEntry, replace_public_file};
+
+const FORMAT_VERSION: u32 = 1;
+/// Maximum bytes of the first line: room for [`SpoolEnvelope::RECIPIENTS_MAX`] addresses of the
+/// greatest length.
+const FIRST_LINE_BYTES_MAX: u64 = 8 << 20;
+
+/// The envelope of a message from `sendmail`. Addresses may lack a domain, which the relay adds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpoolEnvelope {
+    /// Empty for the null sender.
+    pub sender: String,
+    pub recipients: Vec<SpoolRecipient>,
+    /// The RET parameter: true for FULL and false for HDRS.
+    pub returns_body: Option<bool>,
+    /// The ENVID parameter as xtext, or empty.
+    pub envid: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpoolRecipient {
+    pub address: String,
+    /// The NOTIFY parameter, as [`DsnNotifyFlags::bits`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify: Option<u8>,
+    /// The ORCPT parameter, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub orcpt: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct FirstLine {
+    version: u32,
+    /// The file's own name, so that a hard link under another name is not a second message.
+    id: String,
+    /// A secret of those who can read the file. It names the status file.
+    nonce: u128,
+    envelope: SpoolEnvelope,
+}
+
+/// What the relay has done with a message that is still in the spool. Recipients are identified by
+/// their position in the envelope.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PickupStatus {
+    pub queued: BTreeSet<usize>,
+    /// The last reply for each recipient that is not queued.
+    pub replies: BTreeMap<usize, String>,
+    /// All these replies are permanent, so the relay does not retry by itself.
+    pub is_refused: bool,
+}
+
+/// An open message file.
+#[derive(Debug)]
+pub struct SpoolFile {
+    pub envelope: SpoolEnvelope,
+    pub status: PickupStatus,
+    /// Positioned at the start of the content.
+    pub content: File,
+    pub content_bytes: u64,
+    /// Unique to this message, and unknown to other users.
+    pub secret_name: String,
+}
+
+impl SpoolEnvelope {
+    /// Maximum recipients of one message. The relay queues them in groups of at most 1,000; longer
+    /// lists belong to a mailing list program.
+    pub const RECIPIENTS_MAX: usize = 10_000;
+
+    pub fn dsn(&self) -> MessageDsnParams {
+        let part = |has_body| {
+            if has_body {
+                ReturnContent::Whole
+            } else {
+                ReturnContent::Header
+            }
+        };
+        MessageDsnParams {
+            returned: self.returns_body.map(part),
+            envid: self.envid.clone(),
+        }
+    }
+
+    /// Checks all but the addresses, which the edge parses.
+    fn is_valid(&self) -> bool {
+        let has_valid_orcpt = |recipient: &SpoolRecipient| {
+            recipient.orcpt.is_empty() || RecipientDsnParams::is_valid_orcpt(&recipient.orcpt)
+        };
+        (1..=SpoolEnvelope::RECIPIENTS_MAX).contains(&self.recipients.len())
+            && (self.envid.is_empty() || MessageDsnParams::is_valid_envid(&self.envid))
+            && self.recipients.iter().all(has_valid_orcpt)
+    }
+}
+
+impl SpoolRecipient {
+    pub fn dsn(&self) -> RecipientDsnParams {
+        RecipientDsnParams {
+            notify: self.notify.and_then(DsnNotifyFlags::from_bits),
+            original: self.orcpt.clone(),
+        }
+    }
+}
+
+pub(super) fn first_line(id: Ulid, envelope: &SpoolEnvelope) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(&FirstLine {
+        version: FORMAT_VERSION,
+        id: id.to_string(),
+        nonce: rand::random(),
+        envelope: envelope.clone(),
+    })?;
+    line.push(b'\n');
+    Ok(line)
+}
+
+impl SpoolFile {
+    /// Opens a listed message.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidData`] if `sendmail` did not write the file. The error never quotes it,
+    /// because it may be a link to a file that only the relay can read.
+    pub fn open(spool: &Spool, entry: SpoolEntry) -> io::Result<SpoolFile> {
+        let invalid = || {
+            let text = "the file was not written by this version of sendmail; remove it";
+            io::Error::new(ErrorKind::InvalidData, text)
+        };
+        // The owner may have replaced the file with a link or a FIFO since it was listed.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let path = spool.message_path(entry.id);
+        let mut content = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        let metadata = content.metadata()?;
+        if !metadata.is_file() || metadata.uid() != entry.owner {
+            return Err(invalid());
+        }
+        let mut line = Vec::new();
+        BufReader::new((&content).take(FIRST_LINE_BYTES_MAX)).read_until(b'\n', &mut line)?;
+        let first: FirstLine = serde_json::from_slice(&line).map_err(|_| invalid())?;
+        let is_own_name = first.id == entry.id.to_string();
+        if first.version != FORMAT_VERSION || !is_own_name || !first.envelope.is_valid() {
+            return Err(invalid());
+        }
+        let start = content.seek(SeekFrom::Start(line.len() as u64))?;
+        let secret_name = format!("{}.{:032x}", entry.id, first.nonce);
+        let status = match fs::read(status_path(spool, &secret_name)) {
+            Ok(text) => serde_json::from_slice(&text)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => PickupStatus::default(),
+            Err(error) => return Err(error),
+        };
+        Ok(SpoolFile {
+            envelope: first.envelope,
+            status,
+            content,
+            content_bytes: metadata.len().saturating_sub(start),
+            secret_name,
+        })
+    }
+
+    /// Returns the recipients that are not queued yet, with their positions.
+    pub fn pending_recipients(&self) -> impl Iterator<Item = (usize, &SpoolRecipient)> {
+        let all = self.envelope.recipients.iter().enumerate();
+        all.filter(|(position, _)| !self.status.queued.contains(position))
+    }
+}
+
+impl PickupStatus {
+    pub(super) fn store(&self, spool: &Spool, secret_name: &str) -> io::Result<()> {
+        replace_public_file(&status_path(spool, secret_name), &serde_json::to_vec(self)?)
+    }
+}
+
+fn status_path(spool: &Spool, secret_name: &str) -> PathBuf {
+    spool.status_dir().join(secret_name)
+}

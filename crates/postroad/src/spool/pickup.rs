@@ -1,0 +1,393 @@
+//! Moves mail from the spool directory into the queue.
+//!
+//! Each user's messages are submitted one at a time, oldest first, and users take turns. A file is
+//! removed only after all its recipients are queued. An idempotency key covers a crash in between.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use edge::{LocalMessage, LocalSubmitter};
+use message::Ulid;
+use rpc::QueueClient;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio_util::sync::CancellationToken;
+use util::LogLimiter;
+
+use super::{PickupStatus, Spool, SpoolEntry, SpoolFile, SpoolListing};
+use crate::config_watch::CatalogReceiver;
+use crate::failure::Failure;
+
+/// Interval between checks of the directory's modification time.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between listings of a directory that seems unchanged. They start due retries, and find
+/// a change within the resolution of the modification time.
+const RELIST_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a listing, as a multiple of its duration. A huge directory so takes at most a
+/// tenth of a core.
+const PAUSE_PER_LISTING_TIME: u32 = 9;
+/// Maximum messages being submitted at once. Few machines have more users that send at one time.
+const CONCURRENT_MESSAGES_MAX: usize = 16;
+/// The first delay after a temporary failure. It doubles up to [`RETRY_DELAY_MAX`].
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
+/// How long a shutdown waits for messages that are being submitted. They stay in the spool.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between updates of the queue size that `mailq` shows to ordinary users.
+const QUEUE_SIZE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between warnings about a spool directory that cannot be read or written.
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A spool directory that this process has locked.
+pub struct Pickup {
+    spool: Spool,
+    _lock: File,
+    /// An admin client, if the process has one.
+    queue: Option<QueueClient>,
+}
+
+/// When a message that stayed in the spool is tried again.
+#[derive(Clone, Copy, Debug)]
+enum Retry {
+    /// At this time, which is this long after the last attempt.
+    At(Instant, Duration),
+    /// After `sendmail -q` or a configuration change.
+    OnRequest,
+}
+
+/// The state of one user's mail.
+#[derive(Debug, Default)]
+struct UserMail {
+    /// A task is submitting it, and has `retries` meanwhile.
+    is_busy: bool,
+    /// Everything is tried as soon as no task is busy.
+    is_flushed: bool,
+    retries: HashMap<Ulid, Retry>,
+    refused_count: usize,
+}
+
+/// What the tasks that submit mail share.
+struct Worker {
+    spool: Spool,
+    submitter: LocalSubmitter,
+    /// Tokio's semaphore is fair, which makes users take turns.
+    turns: Semaphore,
+    stop: CancellationToken,
+}
+
+/// The result of one attempt at a message.
+enum Attempt {
+    Finished,
+    /// Some recipients were queued, and others are worth another attempt.
+    Progressed,
+    Deferred,
+    Refused,
+}
+
+impl Pickup {
+    /// Prepares and locks the directory. With `queue`, the queue's size is published in it.
+    pub fn open(dir: &Path, queue: Option<QueueClient>) -> Result<Pickup, Failure> {
+        let spool = Spool::new(dir);
+        let lock = spool.prepare_and_lock().map_err(|error| {
+            let dir = dir.display();
+            Failure::Failed(if error.kind() == ErrorKind::WouldBlock {
+                format!("another relay uses the spool directory {dir}; stop it, or change --spool")
+            } else {
+                format!(
+                    "cannot use the spool directory {dir}: {error}; it must belong to the user \
+                     that runs the relay"
+                )
+            })
+        })?;
+        Ok(Pickup {
+            spool,
+            _lock: lock,
+            queue,
+        })
+    }
+
+    /// Submits mail until `stop` is cancelled.
+    pub async fn run(
+        self,
+        submitter: LocalSubmitter,
+        catalog: CatalogReceiver,
+        stop: CancellationToken,
+    ) {
+        let worker = Arc::new(Worker {
+            spool: self.spool.clone(),
+            submitter,
+            turns: Semaphore::new(CONCURRENT_MESSAGES_MAX),
+            stop: stop.clone(),
+        });
+        let mut tasks = JoinSet::new();
+        let both = futures::future::join(
+            watch(worker, catalog, &mut tasks),
+            self.publish_queue_size(),
+        );
+        stop.run_until_cancelled(both).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.join_all()).await;
+    }
+
+    async fn publish_queue_size(&self) {
+        let Some(queue) = &self.queue else { return };
+        let (admin, mut published) = (queue.admin_client(), None);
+        loop {
+            let totals = admin.queue_summary_with_time_budget(None, QUEUE_SIZE_INTERVAL);
+            // Readiness reports an unreachable queue, and the last size is the best guess.
+            if let Ok((totals, _)) = totals.await
+                && published != Some(totals.messages)
+            {
+                let spool = self.spool.clone();
+                let written = blocking(move || spool.publish_queue_size(totals.messages)).await;
+                published = written.ok().map(|()| totals.messages);
+            }
+            tokio::time::sleep(QUEUE_SIZE_INTERVAL).await;
+        }
+    }
+}
+
+/// The user whose mail a task has submitted, and what remains of that mail.
+type UserResult = (u32, HashMap<Ulid, Retry>);
+
+/// Lists the directory whenever it or the configuration changes, and starts tasks for due mail.
+async fn watch(worker: Arc<Worker>, mut catalog: CatalogReceiver, tasks: &mut JoinSet<UserResult>) {
+    let _ = catalog.wait_for(Option::is_some).await.is_ok();
+    let mut users: HashMap<u32, UserMail> = HashMap::new();
+    let mut listed: Option<(Option<SystemTime>, Instant)> = None;
+    let errors = LogLimiter::new(ERROR_LOG_INTERVAL);
+    loop {
+        while let Some(finished) = tasks.try_join_next() {
+            if let Ok((owner, retries)) = finished {
+                users.entry(owner).or_default().finish(retries);
+            }
+            listed = None;
+        }
+        if catalog.has_changed().unwrap_or(false) {
+            catalog.mark_unchanged();
+            users.values_mut().for_each(|user| user.is_flushed = true);
+            listed = None;
+        }
+        let began = Instant::now();
+        let metadata = tokio::fs::metadata(worker.spool.incoming_dir()).await;
+        let modified = metadata.and_then(|metadata| metadata.modified()).ok();
+        if listed.is_none_or(|(seen, at)| seen != modified || at.elapsed() >= RELIST_INTERVAL) {
+            listed = Some((modified, began));
+            let spool = worker.spool.clone();
+            match blocking(move || spool.list().inspect(|it| spool.clean_up(it))).await {
+                Ok(listing) => start_due_mail(&worker, listing, &mut users, tasks),
+                Err(error) => {
+                    if errors.try_acquire(began).is_some() {
+                        let path = worker.spool.root().display();
+                        tracing::error!(%error, %path, "cannot read the spool directory; mail from sendmail is not picked up");
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL.max(began.elapsed() * PAUSE_PER_LISTING_TIME)).await;
+    }
+}
+
+fn start_due_mail(
+    worker: &Arc<Worker>,
+    listing: SpoolListing,
+    users: &mut HashMap<u32, UserMail>,
+    tasks: &mut JoinSet<UserResult>,
+) {
+    let flushing: HashSet<u32> = listing.flush_requests.iter().map(|it| it.1).collect();
+    let admins = [0, rustix::process::geteuid().as_raw()];
+    let flushes_all = admins.iter().any(|admin| flushing.contains(admin));
+    let mut by_owner: HashMap<u32, Vec<SpoolEntry>> = HashMap::new();
+    for entry in &listing.messages {
+        by_owner.entry(entry.owner).or_default().push(*entry);
+    }
+    users.retain(|owner, user| user.is_busy || by_owner.contains_key(owner));
+    for (owner, entries) in by_owner {
+        let user = users.entry(owner).or_default();
+        user.is_flushed |= flushes_all || flushing.contains(&owner);
+        let due = user.take_due(entries, Instant::now());
+        if !due.is_empty() {
+            user.is_busy = true;
+            let retries = std::mem::take(&mut user.retries);
+            tasks.spawn(worker.clone().submit_all(owner, due, retries));
+        }
+    }
+    let refused: usize = users.values().map(|user| user.refused_count).sum();
+    let waiting = listing.messages.len().saturating_sub(refused);
+    metrics::gauge!("postroad_spool_messages", "state" => "refused").set(refused as f64);
+    metrics::gauge!("postroad_spool_messages", "state" => "waiting").set(waiting as f64);
+}
+
+impl UserMail {
+    /// Returns which of the user's messages to try now, and forgets those that are gone.
+    fn take_due(&mut self, mut entries: Vec<SpoolEntry>, now: Instant) -> Vec<SpoolEntry> {
+        if self.is_busy {
+            return Vec::new();
+        }
+        let exists = |id: &Ulid| entries.binary_search_by_key(id, |entry| entry.id).is_ok();
+        self.retries.retain(|id, _| exists(id));
+        self.count_refused();
+        if !std::mem::take(&mut self.is_flushed) {
+            entries.retain(|entry| match self.retries.get(&entry.id) {
+                None => true,
+                Some(Retry::At(due, _)) => *due <= now,
+                Some(Retry::OnRequest) => false,
+            });
+        }
+        entries
+    }
+
+    fn finish(&mut self, retries: HashMap<Ulid, Retry>) {
+        (self.is_busy, self.retries) = (false, retries);
+    }
+
+    fn count_refused(&mut self) {
+        let is_refused = |retry: &&Retry| matches!(retry, Retry::OnRequest);
+        self.refused_count = self.retries.values().filter(is_refused).count();
+    }
+}
+
+impl Worker {
+    async fn submit_all(
+        self: Arc<Worker>,
+        owner: u32,
+        due: Vec<SpoolEntry>,
+        mut retries: HashMap<Ulid, Retry>,
+    ) -> UserResult {
+        for entry in due {
+            let _turn = self.turns.acquire().await;
+            if self.stop.is_cancelled() {
+                break;
+            }
+            let attempt = self.submit(entry).await;
+            let attempt = attempt.unwrap_or_else(|error| attempt_after_error(entry, &error));
+            let after = |delay| Retry::At(Instant::now() + delay, delay);
+            let retry = match (attempt, retries.remove(&entry.id)) {
+                (Attempt::Finished, _) => continue,
+                (Attempt::Refused, _) => Retry::OnRequest,
+                (Attempt::Deferred, Some(Retry::At(_, delay))) => {
+                    after(RETRY_DELAY_MAX.min(delay * 2))
+                }
+                (Attempt::Deferred | Attempt::Progressed, _) => after(RETRY_DELAY_MIN),
+            };
+            retries.insert(entry.id, retry);
+        }
+        (owner, retries)
+    }
+
+    async fn submit(&self, entry: SpoolEntry) -> io::Result<Attempt> {
+        let spool = self.spool.clone();
+        let file = blocking(move || SpoolFile::open(&spool, entry)).await?;
+        let pending = file.pending_recipients();
+        let (positions, recipients): (Vec<usize>, Vec<_>) = pending
+            .map(|(position, it)| (position, (it.address.clone(), it.dsn())))
+            .unzip();
+        let message = LocalMessage {
+            user_id: entry.owner,
+            key: file.secret_name.clone(),
+            sender: file.envelope.sender.clone(),
+            dsn: file.envelope.dsn(),
+            recipients,
+            content_bytes: file.content_bytes,
+        };
+        let content = tokio::fs::File::from_std(file.content);
+        let results = self.submitter.submit(message, content).await;
+
+        let mut status = PickupStatus {
+            queued: file.status.queued.clone(),
+            is_refused: true,
+            ..PickupStatus::default()
+        };
+        let mut code = 0;
+        for (position, result) in positions.into_iter().zip(results) {
+            match result {
+                Ok(()) => drop(status.queued.insert(position)),
+                Err(reply) => {
+                    code = reply.code;
+                    status.is_refused &= reply.is_permanent();
+                    status.replies.insert(position, reply.to_string());
+                }
+            }
+        }
+        let spool = self.spool.clone();
+        if status.replies.is_empty() {
+            blocking(move || spool.remove(entry.id)).await?;
+            return Ok(Attempt::Finished);
+        }
+        let attempt = if status.is_refused {
+            Attempt::Refused
+        } else if status.queued.len() > file.status.queued.len() {
+            Attempt::Progressed
+        } else {
+            Attempt::Deferred
+        };
+        if status != file.status {
+            // The reply can contain an address, which the edge logs as `--log-addresses` says.
+            let (id, uid, recipients) = (entry.id, entry.owner, status.replies.len());
+            if status.is_refused {
+                tracing::warn!(%id, uid, recipients, code, "mail from sendmail was refused and stays in the spool directory; `mailq` shows why");
+            } else {
+                tracing::info!(%id, uid, recipients, code, "mail from sendmail was deferred");
+            }
+            blocking(move || status.store(&spool, &file.secret_name)).await?;
+        }
+        Ok(attempt)
+    }
+}
+
+fn attempt_after_error(entry: SpoolEntry, error: &io::Error) -> Attempt {
+    let attempt = match error.kind() {
+        ErrorKind::InvalidData | ErrorKind::PermissionDenied => Attempt::Refused,
+        _ => Attempt::Deferred,
+    };
+    // A user may remove a message at any time.
+    if error.kind() != ErrorKind::NotFound {
+        let (id, uid) = (entry.id, entry.owner);
+        tracing::warn!(%id, uid, %error, "cannot process a file in the spool directory");
+    }
+    attempt
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    spawn_blocking(work).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_mail_waits_for_a_flush_and_deferred_mail_for_its_time() {
+        let entry = |id| SpoolEntry {
+            id: Ulid(id),
+            owner: 1000,
+            bytes: 0,
+        };
+        let now = Instant::now();
+        let mut user = UserMail::default();
+        user.finish(HashMap::from([
+            (Ulid(1), Retry::OnRequest),
+            (Ulid(2), Retry::At(now + RETRY_DELAY_MIN, RETRY_DELAY_MIN)),
+            (Ulid(9), Retry::OnRequest),
+        ]));
+        let due = |user: &mut UserMail, at| -> Vec<u128> {
+            let due = user.take_due([1, 2, 3].map(entry).into(), at);
+            due.iter().map(|entry| entry.id.0).collect()
+        };
+        assert_eq!(due(&mut user, now), [3]);
+        assert_eq!(user.refused_count, 1);
+        assert_eq!(due(&mut user, now + RETRY_DELAY_MIN), [2, 3]);
+
+        // A flush that arrives during an attempt applies to the next one.
+        (user.is_busy, user.is_flushed) = (true, true);
+        assert!(due(&mut user, now).is_empty());
+        user.is_busy = false;
+        assert_eq!(due(&mut user, now), [1, 2, 3]);
+        assert_eq!(due(&mut user, now), [3]);
+    }
+}

@@ -1,0 +1,220 @@
+//! `sendmail`, `mailq` and `newaliases`, with and without a spool directory.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::world::{MockSmtpServer, TestEnv};
+
+const EMPTY: &str = "Mail queue is empty\n";
+
+/// A relay for example.com, whose next hop is `hop`.
+struct Machine {
+    env: TestEnv,
+    hop: MockSmtpServer,
+    spool: PathBuf,
+}
+
+impl Machine {
+    fn new() -> Machine {
+        let hop = MockSmtpServer::start();
+        let mut env = TestEnv::new(hop.port);
+        let spool = env.dir.path().join("spool");
+        env.env.push(("POSTROAD_SPOOL", spool.clone()));
+        fs::create_dir_all(spool.join("incoming")).unwrap();
+        let machine = Machine { env, hop, spool };
+        machine.configure("127.0.0.1/32", "bob", "{}");
+        machine
+    }
+
+    fn configure(&self, network: &str, recipients: &str, aliases: &str) {
+        let aliases = match aliases {
+            "{}" => String::new(),
+            given => format!("aliases: {given}"),
+        };
+        let yaml = format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d}}\nspec:
+  domain: example.com
+  inbound:
+    targets: [{{host: 127.0.0.1, port: {}}}]
+    recipients: {{mode: List, list: [{recipients}]}}
+  outbound: {{networks: [{network}], dkim: {{mode: Off}}}}
+  {aliases}\n",
+            self.hop.port
+        );
+        self.env.write_resource_file("domain", &yaml);
+    }
+
+    /// Runs the program under the name of the line's first word.
+    fn run(&self, line: &str, input: &str) -> Output {
+        let mut words = line.split(' ');
+        let mut child = Command::new(env!("CARGO_BIN_EXE_postroad"))
+            .arg0(words.next().unwrap())
+            .args(words)
+            .env("POSTROAD_SPOOL", &self.spool)
+            .env("POSTROAD_SERVER", self.env.smtp_address().to_string())
+            .env("POSTROAD_DATA", self.env.data_dir())
+            .env("POSTROAD_FILES", self.env.resource_dir())
+            .env("POSTROAD_LOG_FORMAT", "meant for another program")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        stdin.write_all(input.as_bytes()).unwrap();
+        drop(stdin);
+        child.wait_with_output().unwrap()
+    }
+
+    fn succeed(&self, line: &str, input: &str) -> String {
+        let output = self.run(line, input);
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn wait_for_mailq(&self, is_expected: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let listed = self.succeed("mailq", "");
+            if is_expected(&listed) {
+                return listed;
+            }
+            let log = self.env.read_log();
+            assert!(Instant::now() < deadline, "{listed}\n{log}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    fn next_message(&self) -> String {
+        String::from_utf8(self.hop.next_message()).unwrap()
+    }
+
+    fn spool_files(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.spool.join("incoming")).unwrap();
+        entries.map(|entry| entry.unwrap().path()).collect()
+    }
+}
+
+#[test]
+fn mail_waits_while_the_relay_is_down_and_is_queued_once() {
+    let machine = Machine::new();
+    let cron = "From: root (Cron Daemon)\nTo: bob\nSubject: job\n\n.\nend";
+    let line = "/usr/sbin/sendmail -FCronDaemon -i -B8BITMIME -oem -froot bob";
+    assert_eq!(machine.succeed(line, cron), "");
+    let [file] = &machine.spool_files()[..] else {
+        panic!("expected one file");
+    };
+    let (mode, stored) = (file.metadata().unwrap().permissions(), fs::read(file));
+    assert_eq!(mode.mode() & 0o777, 0o640);
+    let listed = machine.succeed("mailq", "");
+    assert!(listed.contains("  root\n") && listed.contains("  bob\n"));
+    assert!(
+        listed.ends_with("\n-- 0 Kbytes in 1 Request.\n"),
+        "{listed}"
+    );
+
+    let relay = machine.env.start_relay(&["--client-address", "Unknown"]);
+    let message = machine.next_message();
+    assert!(message.contains("\r\nFrom: root@example.com (Cron Daemon)\r\n"));
+    assert!(message.contains("Received: from uid-"), "{message}");
+    assert!(message.ends_with("\r\n\r\n.\r\nend\r\n"), "{message}");
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+    assert!(relay.stop().success());
+
+    // This is the state after a crash between the commit and the removal of the file.
+    fs::write(file, stored.unwrap()).unwrap();
+    let _relay = machine.env.start_relay(&[]);
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+    let session = "HELO x\nMAIL FROM:<ann>\nRCPT TO:<bob>\nDATA\nSubject: second\n\n.\nQUIT\n";
+    let replies = machine.succeed("postroad sendmail -bs", session);
+    assert!(replies.contains("250 2.0.0 queued as "), "{replies}");
+    let message = machine.next_message();
+    assert!(message.contains("Subject: second\r\n"), "{message}");
+    assert!(message.contains("From: <ann@example.com>"), "{message}");
+}
+
+#[test]
+fn refused_mail_is_kept_until_the_configuration_accepts_it() {
+    let machine = Machine::new();
+    machine.configure("192.0.2.0/24", "bob", "{}");
+    let _relay = machine.env.start_relay(&[]);
+    machine.succeed("sendmail -t -f ann", "To: bob\nBcc: carol\n\ntext\n");
+    machine.wait_for_mailq(|listed| listed.contains("add 127.0.0.1/32 to outbound.networks"));
+
+    machine.configure("127.0.0.1/32", "bob", "{}");
+    let message = machine.next_message();
+    assert!(message.contains("for <bob@example.com>") && !message.contains("carol"));
+    let listed = machine.wait_for_mailq(|listed| !listed.contains("bob"));
+    assert!(
+        listed.contains("! ") && listed.contains("(550 5.1.1 "),
+        "{listed}"
+    );
+    assert!(listed.contains("  carol\n"), "{listed}");
+    machine.succeed("sendmail -q", "");
+
+    // A broken alias file is reported, and a repaired one lets the rest of the mail go.
+    let aliases = machine.env.dir.path().join("aliases");
+    fs::write(&aliases, "carol: |/bin/false\n").unwrap();
+    let files = format!("{{files: [{{path: {aliases:?}}}]}}");
+    machine.configure("127.0.0.1/32", "bob, dave", &files);
+    let broken = machine.run("newaliases", "");
+    assert_eq!(broken.status.code(), Some(78), "{broken:?}");
+    fs::write(&aliases, "carol: dave\n").unwrap();
+    let report = machine.succeed("newaliases", "");
+    assert!(report.contains("the running relay has read it"), "{report}");
+    machine.next_message();
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+    let log = machine.env.run_postroad(&["log", "-o", "json"]).stdout;
+    let log = String::from_utf8(log).unwrap();
+    assert!(log.contains("dave@example.com"), "{log}");
+    assert!(machine.hop.is_silent_for(Duration::from_millis(200)));
+}
+
+#[test]
+fn files_that_sendmail_did_not_write_are_never_sent() {
+    let machine = Machine::new();
+    machine.succeed("sendmail -f ann bob", "Subject: linked\n");
+    let (file, incoming) = (&machine.spool_files()[0], machine.spool.join("incoming"));
+    let outside = machine.env.dir.path().join("outside");
+    fs::rename(file, &outside).unwrap();
+    let named = |digit: u8| incoming.join(format!("{digit:026}"));
+    symlink(&outside, file).unwrap();
+    fs::hard_link(&outside, named(1)).unwrap();
+    fs::write(named(2), "not an envelope\n").unwrap();
+    fs::create_dir(named(3)).unwrap();
+    let made = Command::new("mkfifo").arg(named(4)).status().unwrap();
+    assert!(made.success());
+
+    machine.succeed("sendmail -f ann bob", "Subject: real\n");
+    let _relay = machine.env.start_relay(&[]);
+    // One user's files are taken in the order of their names, so the others came first.
+    assert!(machine.next_message().contains("Subject: real"));
+    let listed = machine.wait_for_mailq(|listed| listed.ends_with(" in 2 Requests.\n"));
+    assert_eq!(listed.matches("was not written by").count(), 2, "{listed}");
+    assert!(!listed.contains("not an envelope") && outside.exists());
+    assert!(machine.hop.is_silent_for(Duration::from_millis(200)));
+}
+
+#[test]
+fn without_a_spool_directory_the_exit_code_tells_the_outcome() {
+    let mut machine = Machine::new();
+    machine.env.env.clear();
+    let code = |machine: &Machine, line| machine.run(line, "Subject: lost\n").status.code();
+    machine.spool.push("missing");
+    assert_eq!(code(&machine, "sendmail bob"), Some(75));
+    machine.spool = PathBuf::new();
+    assert_eq!(code(&machine, "sendmail bob"), Some(75));
+    assert_eq!(machine.run("mailq", "").status.code(), Some(69));
+
+    let _relay = machine.env.start_relay(&[]);
+    assert_eq!(code(&machine, "sendmail bob nobody"), Some(67));
+    machine.succeed("sendmail -i -f ann -F Zoë -N never bob", ".\n..é\n");
+    let message = machine.next_message();
+    assert!(message.contains("From: =?utf-8?q?Zo=C3=AB?= <ann@example.com>\r\n"));
+    assert!(message.ends_with("\r\n\r\n.\r\n..é\r\n"), "{message}");
+}
