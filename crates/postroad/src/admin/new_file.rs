@@ -25,6 +25,20 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     })
 }
 
+/// Fails unless `dir` is missing or empty. `command` is the subcommand that wants to fill it.
+pub fn require_empty_dir(dir: &Path, command: &str) -> Result<(), Failure> {
+    let shown = dir.display();
+    match dir.read_dir().map(|mut entries| entries.next().is_none()) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Failure::failed(format!(
+            "{shown} is not empty, and `postroad {command}` does not overwrite files; specify a \
+             new or empty directory"
+        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(Failure::failed(format!("cannot use {shown}: {error}"))),
+    }
+}
+
 fn create(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();

@@ -4,7 +4,6 @@ pub mod from_settings;
 mod inputs;
 mod templates;
 
-use std::io::ErrorKind;
 use std::path::Path;
 
 use ::doctor::Record;
@@ -22,7 +21,7 @@ use inputs::InitInputs;
 /// Runs `postroad init`. Writes nothing until all inputs are collected and valid.
 pub fn run(settings: &Init) -> Result<(), Failure> {
     let dir = settings.directory.as_path();
-    require_empty_dir(dir)?;
+    new_file::require_empty_dir(dir, "init")?;
     let answers = inputs::collect_inputs(settings)?;
     let account = account::build_initial_account(&answers.account, &answers.domain);
     let mut files = templates::resource_files(&answers);
@@ -36,19 +35,6 @@ pub fn run(settings: &Init) -> Result<(), Failure> {
     print_dns_records(&answers, &record);
     print_next_steps(dir, &answers, &account);
     Ok(())
-}
-
-fn require_empty_dir(dir: &Path) -> Result<(), Failure> {
-    let shown = dir.display();
-    match dir.read_dir().map(|mut entries| entries.next().is_none()) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(Failure::failed(format!(
-            "{shown} is not empty, and `postroad init` does not overwrite files; specify a new or \
-             empty directory"
-        ))),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(Failure::failed(format!("cannot use {shown}: {error}"))),
-    }
 }
 
 /// Writes the secrets and resource files, and returns the DKIM DNS record. Secrets are written

@@ -1,0 +1,202 @@
+//! Postfix's own names, and the address class of each domain (ADDRESS_CLASS_README).
+
+use std::collections::{HashMap, HashSet};
+
+use message::Mailbox;
+use resource::wildcards_of;
+
+use super::address::{Address, AddressMap, parse_domain_key};
+use crate::ImportError;
+use crate::input::{Postfix, TableKind};
+use crate::report::{Origin, Outcome};
+
+/// The kinds of domains that Postfix accepts mail for, in order of precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    Local,
+    VirtualAlias,
+    VirtualMailbox,
+    Relay,
+}
+
+impl Class {
+    pub fn setting(self) -> &'static str {
+        match self {
+            Class::Local => "mydestination",
+            Class::VirtualAlias => "virtual_alias_domains",
+            Class::VirtualMailbox => "virtual_mailbox_domains",
+            Class::Relay => "relay_domains",
+        }
+    }
+}
+
+/// The position of each domain or wildcard in a list, and whether it is included or excluded.
+type DomainList = HashMap<String, (usize, bool)>;
+
+pub(super) struct Domains {
+    pub hostname: String,
+    /// `myorigin`.
+    pub origin: String,
+    /// `mydomain`.
+    pub parent: String,
+    appends_parent: bool,
+    classes: Vec<(Class, DomainList)>,
+    pub virtual_aliases: AddressMap,
+}
+
+impl Domains {
+    pub fn read(postfix: &Postfix<'_>) -> Result<Domains, ImportError> {
+        let name = |setting: &'static str| {
+            let value = postfix.main.get(setting);
+            // Debian's Postfix reads the name from a file such as /etc/mailname.
+            let text = if value.starts_with('/') {
+                postfix.read_text(value).unwrap_or_default()
+            } else {
+                value.to_owned()
+            };
+            let first = text.split_whitespace().next().unwrap_or_default();
+            let domain = parse_domain_key(first).filter(|name| !name.starts_with('*'));
+            domain.ok_or(ImportError::Domain(setting))
+        };
+        let (virtual_aliases, markers) = read_virtual_aliases(postfix);
+        let mut classes = Vec::new();
+        for class in [
+            Class::Local,
+            Class::VirtualAlias,
+            Class::VirtualMailbox,
+            Class::Relay,
+        ] {
+            classes.push((class, read_class(postfix, class, &markers)));
+        }
+        Ok(Domains {
+            hostname: name("myhostname")?,
+            origin: name("myorigin")?,
+            parent: name("mydomain")?,
+            appends_parent: postfix.main.is_yes("append_dot_mydomain"),
+            classes,
+            virtual_aliases,
+        })
+    }
+
+    /// Returns `None` for a domain that Postfix accepts mail for only from clients that may relay.
+    pub fn class_of(&self, domain: &str) -> Option<Class> {
+        let patterns: Vec<String> = wildcards_of(domain).chain([domain.to_owned()]).collect();
+        let found = self.classes.iter().find(|(_, list)| {
+            let first = patterns.iter().filter_map(|one| list.get(one)).min();
+            first.is_some_and(|(_, is_included)| *is_included)
+        });
+        found.map(|(class, _)| *class)
+    }
+
+    /// Returns true if table keys without a domain apply in `domain`.
+    pub fn is_own(&self, domain: &str) -> bool {
+        domain == self.origin || self.class_of(domain) == Some(Class::Local)
+    }
+
+    /// Returns the domains and wildcards that the lists include.
+    pub fn listed(&self) -> impl Iterator<Item = &String> {
+        let items = self.classes.iter().flat_map(|(_, list)| list);
+        items.filter_map(|(name, (_, is_included))| is_included.then_some(name))
+    }
+
+    /// Applies `append_dot_mydomain`.
+    pub fn qualify(&self, mut address: Address) -> Address {
+        if self.appends_parent && !address.domain.contains('.') {
+            address.domain = format!("{}.{}", address.domain, self.parent);
+        }
+        address
+    }
+
+    /// Completes a table's result for the address `replaced`. Returns `None` if it is invalid.
+    pub fn complete(&self, result: &str, replaced: &Address) -> Option<Address> {
+        let result = result.trim_start_matches('<').trim_end_matches('>');
+        let (local, domain) = match result.rsplit_once('@') {
+            Some(("", domain)) => (&*replaced.local, domain),
+            Some(parts) => parts,
+            None => (result, &*self.origin),
+        };
+        let domain = parse_domain_key(domain)?;
+        let mailbox = Mailbox::parse(&format!("{local}@{domain}"), true).ok()?;
+        // Postroad would take these for a command or a file.
+        let is_address = !mailbox.local_part().starts_with(['|', '/', '"']);
+        is_address.then(|| self.qualify(Address::new(mailbox.local_part(), &domain)))
+    }
+}
+
+/// Reads `virtual_alias_maps`. Returns the lines that declare a domain separately.
+fn read_virtual_aliases(postfix: &Postfix<'_>) -> (AddressMap, Vec<(String, Origin)>) {
+    let mut tables = postfix.tables("virtual_alias_maps", Outcome::NotCarried);
+    let keys = tables.iter().flat_map(|table| &table.entries);
+    let domains: HashSet<String> = keys
+        .filter_map(|entry| Some(entry.key.rsplit_once('@')?.1.to_owned()))
+        .collect();
+    let mut markers = Vec::new();
+    for table in &mut tables {
+        // To Postfix, `john.doe` is both a user and a domain. Only a domain has addresses.
+        let is_indexed = table.kind == TableKind::Indexed;
+        let found = table
+            .entries
+            .extract_if(.., |entry| is_indexed && domains.contains(&entry.key));
+        markers.extend(found.map(|entry| (entry.key, entry.origin)));
+    }
+    let aliases = AddressMap::new(postfix, tables, Outcome::NotCarried);
+    (aliases, markers)
+}
+
+fn read_class(postfix: &Postfix<'_>, class: Class, markers: &[(String, Origin)]) -> DomainList {
+    let (main, report, setting) = (&postfix.main, &postfix.report, class.setting());
+    let mut names = main.list(setting);
+    let mut items = Vec::new();
+    if class == Class::VirtualAlias {
+        let (count, alias_tables) = (names.len(), main.list("virtual_alias_maps"));
+        names.retain(|name| !alias_tables.contains(name));
+        if names.len() < count {
+            items.extend_from_slice(markers);
+        }
+    }
+    if class == Class::Relay && !main.written.contains(setting) && !names.is_empty() {
+        let text = "below compatibility_level 2, Postfix accepts anyone's mail for the subdomains \
+                    of mydestination; Postroad does so only if you declare them";
+        report.differs(setting, text);
+        names.clear();
+    }
+    items.splice(..0, postfix.list_items(&names, &setting.into()));
+    let has_subdomains =
+        class == Class::Relay && main.lists("parent_domain_matches_subdomains", setting);
+    let mut list = DomainList::new();
+    for (position, (item, origin)) in items.iter().enumerate() {
+        let name = item.trim_start_matches('!');
+        let is_included = (item.len() - name.len()) % 2 == 0;
+        // By default, the list is the table of mailboxes.
+        if class == Class::VirtualMailbox && name.contains('@') {
+            continue;
+        }
+        let Some(domain) = parse_domain_key(name) else {
+            let text = "an item is not a plain domain name; list the domains, and import again";
+            let loss = if is_included {
+                Outcome::NotCarried
+            } else {
+                Outcome::Restriction
+            };
+            report.add(loss, origin, text);
+            continue;
+        };
+        if domain.starts_with('*') && (class != Class::Relay || has_subdomains) {
+            let text = format!("{name} matches nothing in Postfix, because of its leading dot");
+            report.add(Outcome::NoEffect, origin.clone().or_within(name), text);
+            continue;
+        }
+        if !is_included && class == Class::Relay {
+            let text = format!(
+                "{name} cannot be excluded from a wildcard; replace the wildcard RelayDomain that \
+                 covers it by the subdomains that you need"
+            );
+            report.restriction(origin, text);
+        }
+        let subdomains = has_subdomains.then(|| format!("*.{domain}"));
+        for pattern in subdomains.into_iter().chain([domain]) {
+            list.entry(pattern).or_insert((position, is_included));
+        }
+    }
+    list
+}

@@ -1,0 +1,137 @@
+//! Gives a finding to each setting, option and service that the translation has not explained.
+
+use super::restrictions::RESTRICTION_LISTS;
+use super::smtp_client::TRANSPORT_SETTINGS;
+use crate::input::{Postfix, Service, default_value};
+use crate::report::Outcome;
+
+const SETTINGS: &str = include_str!("settings.txt");
+
+/// Names that start like this are Postfix's own, even if another value refers to them.
+const POSTFIX_PREFIXES: [&str; 6] = ["smtp", "lmtp_", "tls", "default_", "local_", "virtual_"];
+
+/// The parameters besides the restriction lists that are honoured for one listener.
+const LISTENER_SETTINGS: [&str; 5] = [
+    "mynetworks",
+    "smtpd_enforce_tls",
+    "smtpd_tls_security_level",
+    "smtpd_tls_wrappermode",
+    "inet_interfaces",
+];
+
+/// Returns the outcome and text of the first section of `settings.txt` that names the parameter.
+fn look_up(name: &str) -> Option<(Outcome, &'static str)> {
+    let matches = |pattern: &str| match pattern.split('*').collect::<Vec<_>>().as_slice() {
+        [start, end] => name.starts_with(start) && name.ends_with(end),
+        ["", middle, ""] => name.contains(middle),
+        _ => pattern == name,
+    };
+    SETTINGS.split("\n\n").skip(1).find_map(|section| {
+        let (heading, names) = section.split_once('\n')?;
+        let (outcome, text) = heading.split_once(": ")?;
+        let outcome = match outcome {
+            "carried" => Outcome::Carried,
+            "no effect" => Outcome::NoEffect,
+            "differs" => Outcome::Differs,
+            "not carried" => Outcome::NotCarried,
+            _ => Outcome::Restriction,
+        };
+        let is_named = names.split_whitespace().any(matches);
+        is_named.then_some((outcome, text))
+    })
+}
+
+/// Classifies a parameter that the translation had nothing to say about.
+fn classify(name: &str, value: &str) -> (Outcome, &'static str) {
+    let unknown = "the import does not know this setting; look for an equivalent in the reference";
+    let (outcome, text) = look_up(name).unwrap_or((Outcome::NotCarried, unknown));
+    // `yes` is the strict value of every switch that is listed as a restriction.
+    let is_off = ["no", "0"].contains(&value.to_lowercase().as_str());
+    if (value.is_empty() && default_value(name).is_none() && outcome != Outcome::Carried)
+        || (is_off && outcome == Outcome::Restriction)
+        || (is_off && name.ends_with("_enable") && outcome == Outcome::NotCarried)
+    {
+        (Outcome::NoEffect, "it is empty or switched off")
+    } else {
+        (outcome, text)
+    }
+}
+
+pub(super) fn report_remaining(postfix: &Postfix<'_>) {
+    let (main, report) = (&postfix.main, &postfix.report);
+    let explained = report.explained_settings();
+    let all_settings = || {
+        postfix
+            .services()
+            .iter()
+            .map(|one| &one.settings)
+            .chain([main])
+    };
+    for name in main
+        .written
+        .iter()
+        .filter(|name| !explained.contains(name.as_str()))
+    {
+        let (outcome, text) = classify(name, main.get(name));
+        // A name of the administrator's own is accounted for where it is used.
+        let is_variable = !POSTFIX_PREFIXES.iter().any(|one| name.starts_with(one))
+            && (look_up(name).is_none() || name.ends_with("_restrictions"))
+            && all_settings().any(|one| one.referenced.contains(name));
+        if is_variable || main.lists("smtpd_restriction_classes", name) {
+            report.add(Outcome::NoEffect, &**name, "see the settings that use it");
+        } else {
+            report.add(outcome, &**name, text);
+        }
+    }
+    if postfix.services.is_none() {
+        let text = "it was not read, so one listener on port 25 is assumed; if it has other \
+                    listeners, filters or transports, import again with --master";
+        report.differs("master.cf", text);
+    }
+    for service in postfix.services() {
+        report_service(postfix, service);
+    }
+}
+
+fn report_service(postfix: &Postfix<'_>, service: &Service) {
+    let (report, origin) = (&postfix.report, service.origin("master.cf"));
+    let honoured = match service.command.as_str() {
+        "smtpd" if service.is_inet => [&RESTRICTION_LISTS[..], &LISTENER_SETTINGS].concat(),
+        "smtp" => TRANSPORT_SETTINGS.to_vec(),
+        "postscreen" => {
+            let text = "Postroad has no postscreen; set blockLists and greetingPauseSeconds in the \
+                        EdgePool";
+            report.restriction(&origin, text);
+            Vec::new()
+        }
+        _ if service.is_inet => {
+            let text = "Postroad listens only for SMTP and HTTP; run this service another way";
+            report.not_carried(&origin, text);
+            Vec::new()
+        }
+        _ => Vec::new(),
+    };
+    for name in &service.overrides {
+        let value = service.settings.get(name);
+        let (outcome, text) = match classify(name, value) {
+            _ if honoured.contains(&name.as_str()) => (Outcome::Carried, "for this service"),
+            _ if value == postfix.main.get(name) => (Outcome::NoEffect, "it is as in main.cf"),
+            (Outcome::Carried | Outcome::Differs, _) => {
+                // The value may be stricter than that of main.cf.
+                let is_filter = ["_milters", "_checks", "_size_limit", "_recipient_maps"];
+                let is_filter = is_filter.iter().any(|end| name.ends_with(end))
+                    || RESTRICTION_LISTS.contains(&name.as_str());
+                let outcome = if is_filter && !value.is_empty() {
+                    Outcome::Restriction
+                } else {
+                    Outcome::NotCarried
+                };
+                let text = "Postroad uses the value of main.cf for all listeners and transports; \
+                            move it there and import again";
+                (outcome, text)
+            }
+            other => other,
+        };
+        report.add(outcome, service.origin(name), text);
+    }
+}
