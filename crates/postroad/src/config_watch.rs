@@ -212,6 +212,13 @@ impl ConfigWatcher {
             .documents
             .build_catalog(&base.unwrap_or_default());
         let mut rejected = self.received.errors_by_document();
+        if self.role == rpc::Role::Edge {
+            for key in self.received.documents.domains_lacking_table_parts() {
+                let text = "a part of its aliases or sender map is missing from the queue, so its \
+                     mail is deferred; apply the configuration again";
+                rejected.entry(key.to_string()).or_insert(text.into());
+            }
+        }
         if let Some(sinks) = &mut self.sinks {
             let view = self.queue.current_topology();
             rejected.extend(sinks.unseal(

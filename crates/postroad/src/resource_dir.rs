@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use util::clock::unix_ms;
 
-use crate::secret_files::{self, SecretReader};
+use crate::secret_files::{self, AliasFileStamps, SecretReader};
 use files::{FileStamps, fingerprint, read_files};
 
 /// Interval between polls of the resource directory. Polling works on every kind of volume, and
@@ -80,11 +80,21 @@ impl DirError {
     }
 }
 
-/// The fingerprints of a directory's resource files and of its Secret files.
-type DirFingerprint = (FileStamps, FileStamps);
+/// Identifies the state of a directory without reading its files.
+#[derive(PartialEq, Eq)]
+struct DirFingerprint {
+    resources: FileStamps,
+    secrets: FileStamps,
+    aliases: AliasFileStamps,
+}
 
-fn dir_fingerprint(path: &Path) -> Result<DirFingerprint, DirError> {
-    Ok((fingerprint(path)?, secret_files::file_stamps(path)))
+/// `alias_files` are those of the config in use. They may be outside the directory.
+fn dir_fingerprint(path: &Path, alias_files: Vec<PathBuf>) -> Result<DirFingerprint, DirError> {
+    Ok(DirFingerprint {
+        resources: fingerprint(path)?,
+        secrets: secret_files::file_stamps(path),
+        aliases: secret_files::alias_file_stamps(alias_files.into_iter()),
+    })
 }
 
 /// The result of reading a directory once.
@@ -99,9 +109,13 @@ struct DirSnapshot {
 }
 
 impl DirSnapshot {
-    fn read(path: &Path, secrets: &Mutex<SecretReader>) -> Result<DirSnapshot, DirError> {
+    fn read(
+        path: &Path,
+        secrets: &Mutex<SecretReader>,
+        alias_files: Vec<PathBuf>,
+    ) -> Result<DirSnapshot, DirError> {
         // Take the fingerprint before reading, so that the next poll detects concurrent changes.
-        let current_fingerprint = dir_fingerprint(path)?;
+        let current_fingerprint = dir_fingerprint(path, alias_files)?;
         let files = read_files(path)?;
         let (mut declaring, mut empty) = (BTreeSet::new(), BTreeSet::from_iter(files.others));
         for (name, text) in &files.texts {
@@ -150,11 +164,12 @@ impl DirSnapshot {
     fn status(&self) -> DirStatus {
         let keys = self.compiled.documents.iter().map(|one| &one.key);
         let domains = keys.filter(|key| key.kind == DocumentKind::RelayDomain);
-        let (faults, accounts) = (self.secrets.faults.iter(), self.secrets.account_faults);
+        let (faults, of_edge) = (self.secrets.faults.iter(), self.secrets.edge_faults);
         DirStatus {
             rejected: None,
-            edge_faults: faults.clone().take(accounts).cloned().collect(),
-            delivery_faults: faults.skip(accounts).cloned().collect(),
+            alias_faults: self.secrets.alias_faults.clone(),
+            edge_faults: faults.clone().take(of_edge).cloned().collect(),
+            delivery_faults: faults.skip(of_edge).cloned().collect(),
             tenants: domains.map(|key| key.namespace.to_string()).collect(),
         }
     }
@@ -189,8 +204,10 @@ pub struct DirStatus {
     /// The reason why the latest version was rejected and the previous config is still in use, if
     /// so.
     pub rejected: Option<String>,
-    /// Why Secrets of accounts cannot be used.
+    /// Why Secrets of accounts, and alias files, cannot be used.
     pub edge_faults: Vec<String>,
+    /// The entries of `edge_faults` that concern alias files.
+    pub alias_faults: Vec<String>,
     /// Why Secrets of next hops and webhooks cannot be used.
     pub delivery_faults: Vec<String>,
     /// The namespaces of the RelayDomains in use.
@@ -237,7 +254,8 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Watched
     let secrets = Arc::new(Mutex::new(SecretReader::new(&path, &salt)));
     let first = {
         let (path, secrets) = (path.clone(), secrets.clone());
-        let work = tokio::task::spawn_blocking(move || DirSnapshot::read(&path, &secrets));
+        let work =
+            tokio::task::spawn_blocking(move || DirSnapshot::read(&path, &secrets, Vec::new()));
         work.await
     };
     let first = first.unwrap_or_else(|error| Err(DirError::io(&path, io::Error::other(error))))?;
@@ -297,7 +315,7 @@ impl DirWatcher {
 
     /// Reads the directory if it changed. Returns false if it is still changing.
     async fn reload_if_changed(&mut self) -> bool {
-        let current_fingerprint = self.run_blocking(dir_fingerprint).await.ok();
+        let current_fingerprint = self.fingerprint().await;
         let same =
             self.current.as_ref().map(|used| &used.fingerprint) == current_fingerprint.as_ref();
         let retry_secrets =
@@ -310,15 +328,15 @@ impl DirWatcher {
             return true;
         }
         tokio::time::sleep(CHANGE_DEBOUNCE_DELAY).await;
-        if self.run_blocking(dir_fingerprint).await.ok() != current_fingerprint {
+        if self.fingerprint().await != current_fingerprint {
             return false;
         }
-        let secrets = self.secrets.clone();
+        let (secrets, alias_files) = (self.secrets.clone(), self.alias_files());
         let found = self
-            .run_blocking(move |path| DirSnapshot::read(path, &secrets))
+            .run_blocking(move |path| DirSnapshot::read(path, &secrets, alias_files))
             .await;
         // The directory changed while it was being read.
-        if self.run_blocking(dir_fingerprint).await.ok() != current_fingerprint {
+        if self.fingerprint().await != current_fingerprint {
             return false;
         }
         match found {
@@ -340,6 +358,20 @@ impl DirWatcher {
             }
         }
         true
+    }
+
+    /// Returns the paths of the alias files of the config in use.
+    fn alias_files(&self) -> Vec<PathBuf> {
+        let used = self.current.iter();
+        let stamps = used.flat_map(|used| &used.fingerprint.aliases);
+        stamps.map(|(path, _)| path.clone()).collect()
+    }
+
+    /// Returns the directory's current fingerprint, or `None` if it is unreadable.
+    async fn fingerprint(&mut self) -> Option<DirFingerprint> {
+        let alias_files = self.alias_files();
+        let work = move |path: &Path| dir_fingerprint(path, alias_files);
+        self.run_blocking(work).await.ok()
     }
 
     /// Runs a blocking file system operation, and reports it if it hangs.
@@ -365,7 +397,7 @@ impl DirWatcher {
     }
 
     /// Publishes a new version, unless it looks like accidental loss of resources.
-    fn publish_snapshot(&mut self, found: DirSnapshot) {
+    fn publish_snapshot(&mut self, mut found: DirSnapshot) {
         let missing = self
             .current
             .as_ref()
@@ -375,6 +407,9 @@ impl DirWatcher {
             let path = self.path.clone();
             return self.keep_previous_config(DirError::Missing { path, text }.to_string());
         }
+        // From now on, poll the alias files that this version names.
+        found.fingerprint.aliases = found.secrets.alias_stamps.clone();
+        found.notes.extend_from_slice(&found.secrets.alias_warnings);
         let path = self.path.display();
         let noted = self.current.as_ref().map(|used| &used.notes);
         if noted != Some(&found.notes) {
@@ -385,7 +420,11 @@ impl DirWatcher {
         let faults = &found.secrets.faults;
         if self.current.as_ref().map(|used| &used.secrets.faults) != Some(faults) {
             for fault in faults {
-                tracing::error!(%path, fault, "failed to load a Secret from the configuration directory");
+                if found.secrets.alias_faults.contains(fault) {
+                    tracing::error!(%path, fault, "failed to load an alias file; the domain keeps its previous aliases, and without any its mail is deferred");
+                } else {
+                    tracing::error!(%path, fault, "failed to load a Secret from the configuration directory");
+                }
             }
         }
         metrics::gauge!("postroad_secrets_unusable").set(faults.len() as f64);

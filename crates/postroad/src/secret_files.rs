@@ -12,10 +12,13 @@
 //! secrets/NAME/apiKey            an account's API key, instead of or in addition to a password
 //! secrets/NAME/previousApiKey    still accepted while that key is rotated
 //! secrets/NAME/current, next     an EventSink's signing secrets; ca.crt is its receiver's CA
+//! secrets/NAME/aliases           a domain's aliases
 //! ```
 //!
 //! Nodes get only hashes of accounts' passwords and API keys. If a Secret becomes unreadable, its
 //! last good content stays in use.
+
+mod aliases;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -26,11 +29,13 @@ use resource::document::sha256;
 use resource::encode::{self, AccountSecret, ResourceId};
 use resource::seal::CertificateBody;
 use resource::{
-    AccountPasswordFile, CA_BUNDLE_FILE_NAME, CaBundle, CompiledResources, Document,
+    AccountPasswordFile, AliasLoader, CA_BUNDLE_FILE_NAME, CaBundle, CompiledResources, Document,
     WebhookSecrets, read_ca_bundle,
 };
 use sasl::api_key::{AccountTag, ApiKey, KEY_PREFIX};
 use sasl::{SALT_BYTES, ScramVerifier, Secret};
+
+pub use aliases::{AliasFileStamps, alias_file_path, alias_file_stamps};
 
 /// The subdirectory of a resource directory that holds one directory per Secret, with its keys as
 /// files.
@@ -279,6 +284,7 @@ pub struct SecretReader {
     sinks: HashMap<String, WebhookSecrets>,
     /// The last good CA bundles, by the name of the Secret.
     ca_bundles: HashMap<String, CaBundle>,
+    aliases: AliasLoader,
 }
 
 /// The result of reading the Secrets once.
@@ -288,8 +294,15 @@ pub struct LoadedSecrets {
     pub credentials: BTreeMap<(String, String), LoginSecret>,
     /// Error messages for unusable Secrets.
     pub faults: Vec<String>,
-    /// Number of entries at the start of `faults` that concern accounts.
-    pub account_faults: usize,
+    /// Number of entries at the start of `faults` that concern edge nodes: those of accounts and
+    /// alias files.
+    pub edge_faults: usize,
+    /// The entries of `faults` that concern alias files.
+    pub alias_faults: Vec<String>,
+    /// Entries of alias files that are ignored or cannot work.
+    pub alias_warnings: Vec<String>,
+    /// The state of the alias files just before they were read.
+    pub alias_stamps: AliasFileStamps,
     /// Whether some errors may be transient, so that the read should be retried.
     pub should_retry: bool,
 }
@@ -305,11 +318,12 @@ impl SecretReader {
             accounts: HashMap::new(),
             sinks: HashMap::new(),
             ca_bundles: HashMap::new(),
+            aliases: AliasLoader::default(),
         }
     }
 
     /// Reads the referenced Secrets, and completes the documents of accounts whose passwords are
-    /// stored there.
+    /// stored there and of domains with alias files.
     pub fn read(&mut self, compiled: &mut CompiledResources) -> LoadedSecrets {
         let mut found = LoadedSecrets::default();
         let mut good = HashMap::new();
@@ -376,7 +390,8 @@ impl SecretReader {
             }
             accounts.insert(key, (login, secret));
         }
-        found.account_faults = found.faults.len();
+        aliases::load(&self.resources, &mut self.aliases, compiled, &mut found);
+        found.edge_faults = found.faults.len();
         for one in &compiled.credentials {
             let label = format!("smart host credentials {}", one.secret_name);
             if let Some(login) =

@@ -31,7 +31,7 @@ pub const TYPES: &[(&str, &str)] = &[
     ),
     (
         "CredentialsReady",
-        "The Secrets with smart host credentials and CA certificates exist and are valid. Set only on a DeliveryPool or RelayDomain that references such Secrets.",
+        "The Secrets with smart host credentials, CA certificates and alias files exist and are valid. Set only on a DeliveryPool or RelayDomain that references such Secrets.",
     ),
     (
         "Degraded",

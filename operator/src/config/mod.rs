@@ -9,6 +9,7 @@
 //! secrets.rs        reads referenced Secrets when they change
 //! logins.rs         extracts the credentials that nodes receive
 //! ca_bundles.rs     trusted certificates for next hops
+//! aliases.rs        alias files and the parts of address tables
 //! issuer.rs         discovers the issuer of ServiceAccount tokens
 //! compile.rs        compiles resources to documents (pure)
 //! accounts.rs       compiles accounts to documents (pure)
@@ -47,6 +48,7 @@ use crate::pool::list_in_cluster;
 use crate::{namespace_and_name, pki};
 
 mod accounts;
+mod aliases;
 mod ca_bundles;
 mod compile;
 mod issuer;
@@ -192,6 +194,8 @@ pub async fn reconcile(
             return Ok(Action::requeue(RESYNC_INTERVAL));
         }
     };
+    let alias_errors =
+        aliases::add_config_documents(&context, &key, &accepted, &mut compiled).await?;
     let bundles = ca_bundles::read(&context, &key, &references).await;
     ca_bundles::add_config_documents(&bundles, &pools, &mut compiled);
     let sinks =
@@ -211,6 +215,7 @@ pub async fn reconcile(
         submission_accounts: &accounts,
         credentials: &credentials,
         ca_bundles: &bundles,
+        alias_errors: &alias_errors,
         event_sink_results: &sinks,
         compiled: &compiled,
         over_quota: &over_quota,

@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
-use resource::{Document, DocumentAudience, DocumentKind, FeatureLevelRequirement};
+use resource::{
+    Document, DocumentAudience, DocumentKind, FeatureLevelRequirement, domain_of_table_part,
+};
 use rpc::client::{ConfigChangeSet, ConfigView, OutdatedNodeError, PutError, QueueClient};
 use tokio::time::Instant;
 
+use super::aliases::{self, StoredAliasTables};
 use super::quota::OverQuotaNamespaces;
 use super::retire::{self, RetiredDomains};
 use crate::error::Error;
@@ -34,6 +37,8 @@ pub struct StoredConfig {
     pub documents: BTreeMap<String, StoredDocument>,
     /// Deleted domains that queued mail may still need.
     pub retired: RetiredDomains,
+    /// The tables that stand in for unusable alias files.
+    pub alias_tables: StoredAliasTables,
     /// The time of the last write.
     pub changed_at: Instant,
 }
@@ -79,6 +84,7 @@ impl StoredConfig {
                 .map(|one| (one.key.clone(), stored_document(one)))
                 .collect(),
             retired: RetiredDomains::default(),
+            alias_tables: StoredAliasTables::default(),
             changed_at: Instant::now(),
         }
     }
@@ -112,10 +118,15 @@ impl StoredConfig {
         for one in refused.iter().filter(|one| one.key.starts_with(&accounts)) {
             names.remove(&one.key);
         }
+        // A domain that stays as it is stored still needs the parts of its stored tables.
+        let unwritten: BTreeSet<&String> = refused.iter().map(|one| &one.key).chain(kept).collect();
+        let is_still_listed = |key: &str| {
+            domain_of_table_part(key).is_some_and(|domain| unwritten.contains(&domain.to_string()))
+        };
         let gone = self
             .documents
             .keys()
-            .filter(|key| !names.contains(*key) && !kept.contains(*key));
+            .filter(|key| !names.contains(*key) && !kept.contains(*key) && !is_still_listed(key));
         ConfigChangeSet {
             deletes: gone.cloned().collect(),
             upserts,
@@ -225,7 +236,8 @@ pub async fn push(
     // domain whose change is filtered out is still declared, and must not count as deleted.
     let retained = retire::update_retired_domains(queue, &mut stored, wanted).await?;
     let mut kept = kept.clone();
-    let (wanted, outdated) = stored.filter_supported_by_nodes(wanted, &mut kept, &view);
+    let (mut wanted, outdated) = stored.filter_supported_by_nodes(wanted, &mut kept, &view);
+    aliases::keep_stored_tables(queue, &mut stored, &mut wanted, &mut kept).await?;
     let (wanted, kept) = (wanted.as_slice(), &kept);
     // Write the documents of deleted domains first, so that a domain name is released before its
     // new owner claims it.
@@ -303,6 +315,7 @@ mod tests {
             revision: 0,
             documents: BTreeMap::new(),
             retired: RetiredDomains::default(),
+            alias_tables: StoredAliasTables::default(),
             changed_at: Instant::now(),
         };
         let first = [sample_document("x", 1, b"x"), sample_document("y", 1, b"y")];
@@ -470,6 +483,29 @@ mod tests {
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/shop/0"]);
         assert_eq!(change.deletes, ["RelayDomain/large/0"]);
+    }
+
+    #[test]
+    fn table_parts_stay_as_long_as_the_stored_domain_lists_them() {
+        use crate::config::quota::tests::sample_documents;
+
+        let version = |part: &str, generation| {
+            let mut part = sample_document(part, 0, b"");
+            part.key.kind = DocumentKind::AddressTable;
+            vec![part, sample_document("x", generation, b"x")]
+        };
+        let (none, within) = (BTreeSet::new(), OverQuotaNamespaces::default());
+        let mut stored = StoredConfig::from_view(&ConfigView::default());
+        stored.record_write(&stored.diff(&version("x~1", 1), &none, &within), 1);
+        let next = version("x~2", 2);
+        let change = stored.diff(&next, &none, &within);
+        assert_eq!(change.deletes, ["AddressTable/a/x~1"]);
+
+        let held_back = BTreeSet::from(["RelayDomain/a/x".to_owned()]);
+        assert!(stored.diff(&[], &held_back, &within).deletes.is_empty());
+        let large = sample_documents("a", 600, 32 << 10);
+        let over = OverQuotaNamespaces::from_documents(&large, "mail");
+        assert_eq!(stored.diff(&next, &none, &over), ConfigChangeSet::default());
     }
 
     #[test]

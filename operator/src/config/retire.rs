@@ -115,7 +115,7 @@ fn undeclared_domains<'a>(
 }
 
 /// Fetches the document bodies, which the queue's listing omits.
-async fn fetch_document_bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
+pub async fn fetch_document_bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
     let mut stream = queue.config_client().watch();
     let news = timeout(DOCUMENT_FETCH_TIMEOUT, stream.next()).await;
     let news = news.map_err(|_| {

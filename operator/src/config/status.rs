@@ -195,7 +195,7 @@ fn set_credentials_ready(
     secrets: &ReferencedSecretsStatus,
 ) {
     const SECRETS_USABLE_MESSAGE: &str =
-        "all Secrets with credentials and CA certificates are valid";
+        "all Secrets with credentials, CA certificates and aliases are valid";
     match secrets {
         None => {}
         Some(Ok(())) => conditions.set(

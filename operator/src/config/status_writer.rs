@@ -8,12 +8,13 @@ use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use resource::seal::SEALING_KEY_BYTES;
 use resource::{
-    DeliveryPool, DkimKey, Document, DocumentAudience, EdgePool, FeatureLevelRequirement,
-    RelayCluster, RelayDomain, SubmissionAccount,
+    DeliveryPool, DkimKey, Document, DocumentAudience, DocumentKey, EdgePool,
+    FeatureLevelRequirement, RelayCluster, RelayDomain, SubmissionAccount,
 };
 use rpc::client::ConfigView;
 
 use super::ACK_POLL_INTERVALS_BY_AGE;
+use super::aliases::AliasErrorsByDomain;
 use super::ca_bundles::{self, CaBundlesBySecret};
 use super::compile::CompiledConfig;
 use super::logins::{
@@ -148,6 +149,8 @@ pub struct StatusWriter<'a> {
     pub credentials: &'a SmartHostCredentialsBySecret,
     /// CA bundles for verifying next hops.
     pub ca_bundles: &'a CaBundlesBySecret,
+    /// Why the domains' alias files cannot be used.
+    pub alias_errors: &'a AliasErrorsByDomain,
     /// The outcome for each EventSink.
     pub event_sink_results: &'a [sinks::EventSinkCompileResult],
     /// The compiled config and the outcome for each resource.
@@ -287,6 +290,7 @@ impl StatusWriter<'_> {
             let secrets = self.check_referenced_secrets(
                 logins::pool_smart_host_logins(pool),
                 &ca_bundles::pool_ca_secrets(pool),
+                None,
             );
             nodes_pending |=
                 status::write_pool_status(self.context, pool, &before, progress, &secrets).await?;
@@ -304,12 +308,15 @@ impl StatusWriter<'_> {
             .iter()
             .zip(&self.compiled.domain_outcomes);
         let domains = domains.map(|(domain, verdict)| {
+            let key = verdict.as_ref().ok().and_then(|key| key.parse().ok());
+            let alias_errors = key.and_then(|key: DocumentKey| self.alias_errors.get(&key));
             let verdict = verdict.as_ref().map(|key| rollout_of(key));
             async move {
                 let verdict = verdict.as_ref().map_err(|refusal| *refusal);
                 let secrets = self.check_referenced_secrets(
                     logins::domain_smart_host_logins(domain),
                     &ca_bundles::domain_ca_secrets(domain),
+                    alias_errors.map(Vec::as_slice),
                 );
                 status::write_domain_status(self.context, domain, verdict, &secrets).await
             }
@@ -345,15 +352,16 @@ impl StatusWriter<'_> {
         run_status_writes_concurrently(accounts.collect()).await
     }
 
-    /// Collects the errors of these login and CA Secrets. Returns `None` if no Secret is
+    /// Collects the errors of these login, CA and alias Secrets. Returns `None` if no Secret is
     /// referenced.
     fn check_referenced_secrets<'b>(
         &self,
         named: impl Iterator<Item = NamespacedSmartHostAuth<'b>>,
         bundles: &[NamespacedSecretName],
+        alias_errors: Option<&[String]>,
     ) -> ReferencedSecretsStatus {
         let mut named = named.peekable();
-        if named.peek().is_none() && bundles.is_empty() {
+        if named.peek().is_none() && bundles.is_empty() && alias_errors.is_none() {
             return None;
         }
         let fault = |(namespace, auth): NamespacedSmartHostAuth<'_>| {
@@ -368,7 +376,8 @@ impl StatusWriter<'_> {
         let mut faults: BTreeSet<String> = named.filter_map(fault).collect();
         let bundles = bundles.iter().filter_map(|name| self.ca_bundles.get(name));
         faults.extend(bundles.filter_map(|found| found.error_message().map(str::to_owned)));
-        let faults: Vec<String> = faults.into_iter().collect();
+        let mut faults: Vec<String> = faults.into_iter().collect();
+        faults.extend_from_slice(alias_errors.unwrap_or_default());
         Some(if faults.is_empty() {
             Ok(())
         } else {

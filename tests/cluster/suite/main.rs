@@ -28,6 +28,7 @@
 //! console.rs        the plugin's web console
 //! proxy.rs          relay permissions behind a TCP proxy
 //! domains.rs        large numbers of domains
+//! aliases.rs        alias files in Secrets
 //! targets.rs        Services as delivery targets
 //! signed.rs         the DKIM key lifecycle
 //! imported.rs       DKIM with user-provided keys
@@ -54,6 +55,8 @@
 mod accounts;
 #[path = "administrator.rs"]
 mod administrator;
+#[path = "aliases.rs"]
+mod aliases;
 #[path = "authority.rs"]
 mod authority;
 #[path = "backup.rs"]

@@ -87,7 +87,7 @@ pub(crate) async fn wait_for_message(sink: &FakeNextHop, id: u64) -> String {
 }
 
 /// Waits until `count` nodes watch the config and are up to date.
-async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
+pub(crate) async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let output = cluster.run_cli(&["config", "status", "-o", "json"]).await;

@@ -1,5 +1,6 @@
 //! Tests with real processes on one machine, a recording client and injected faults.
 
+mod alias_files;
 mod collect;
 mod config;
 mod disk;

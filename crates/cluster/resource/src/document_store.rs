@@ -38,6 +38,8 @@ pub struct ConfigDocumentStore {
     /// CA bundles, each with a flag for whether a DeliveryPool references it
     /// ([`CaBundleBody::of_pool`]).
     ca_bundles: BTreeMap<DocumentKey, (CaBundle, bool)>,
+    /// The parts of the domains' address tables.
+    table_parts: BTreeMap<DocumentKey, Bytes>,
 }
 
 /// Previous versions of the changed domains and accounts, for rollback on a name conflict.
@@ -72,16 +74,20 @@ impl ConfigDocumentStore {
             normalize_username(&login.username)
         });
         rejected.extend(domains.into_iter().chain(accounts));
+        for (key, domain) in &self.domains {
+            domain.tables.assemble(key, &self.table_parts);
+        }
         rejected
     }
 
     fn upsert(
         &mut self,
         key: &DocumentKey,
-        body: &[u8],
+        body: &Bytes,
         changed: &mut RollbackVersions,
     ) -> Result<(), DecodeError> {
         match key.kind {
+            DocumentKind::AddressTable => drop(self.table_parts.insert(key.clone(), body.clone())),
             DocumentKind::RelayCluster => {
                 let cluster = decode::decode_cluster(decode_protobuf_body(body)?)?;
                 self.clusters.insert(key.clone(), cluster);
@@ -138,7 +144,10 @@ impl ConfigDocumentStore {
                     self.domains.remove(key);
                     return Ok(());
                 }
-                let domain = decode::domain(body)?;
+                let mut domain = decode::domain(body)?;
+                if let Some(former) = self.domains.get(key) {
+                    domain.tables.reuse_unchanged(&former.tables);
+                }
                 self.retired.remove(key);
                 let former = self.domains.insert(key.clone(), domain);
                 changed.domains.entry(key.clone()).or_insert(former);
@@ -163,6 +172,7 @@ impl ConfigDocumentStore {
             DocumentKind::EventSink => drop(self.sinks.remove(key)),
             DocumentKind::SinkSecret => drop(self.sink_secrets.remove(key)),
             DocumentKind::CaBundle => drop(self.ca_bundles.remove(key)),
+            DocumentKind::AddressTable => drop(self.table_parts.remove(key)),
         }
     }
 
@@ -180,6 +190,14 @@ impl ConfigDocumentStore {
             .chain(self.sinks.keys())
             .chain(self.sink_secrets.keys())
             .chain(self.ca_bundles.keys())
+            .chain(self.table_parts.keys())
+    }
+
+    /// Returns the domains that list a part of an address table that has not arrived. Only edge
+    /// nodes receive parts.
+    pub fn domains_lacking_table_parts(&self) -> impl Iterator<Item = &DocumentKey> {
+        let all = self.domains.iter();
+        all.filter_map(|(key, domain)| domain.tables.lacks_parts().then_some(key))
     }
 
     /// Returns the DKIM signing keys, still encrypted.
@@ -249,9 +267,21 @@ impl ConfigDocumentStore {
                     .inbound_by_domain
                     .insert(domain.domain.clone(), inbound.clone());
             }
+            if let Some(aliases) = &domain.aliases {
+                let all = &mut catalog.rewriting.aliases;
+                let mut aliases = aliases.clone();
+                aliases.table.clone_from(&domain.tables.aliases);
+                all.insert(domain.domain.clone(), aliases);
+            }
             let Some(outbound) = &domain.outbound else {
                 continue;
             };
+            if let Some(rules) = &outbound.sender_rules {
+                let all = &mut catalog.rewriting.sender_rules;
+                let mut rules = rules.clone();
+                rules.sender_map.clone_from(&domain.tables.senders);
+                all.insert(domain.domain.clone(), rules);
+            }
             catalog
                 .dkim_settings
                 .extend(outbound.sign.map(|defer_without| DkimSettings {
@@ -331,6 +361,7 @@ impl ConfigDocumentStore {
                 messages_per_hour: login.limits.messages,
                 recipients_per_hour: login.limits.recipients,
                 suspended: login.suspended,
+                send_on_behalf: login.send_on_behalf,
                 sender_patterns: login.senders.clone(),
                 declared: catalog.declarations.clone(),
             };

@@ -76,6 +76,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
             put.map_err(put_error_to_failure)?
         }
     };
+    let revision = prune::delete_stale_table_parts(&client, &settings, &compiled, revision).await?;
     let began = Instant::now();
     let mut view = wait_for_revision(&client, revision, Duration::from_secs(settings.wait)).await?;
     let elapsed = began.elapsed();

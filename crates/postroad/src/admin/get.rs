@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto::v1::{ConfigAudience, ConfigListed};
-use resource::find_kind_by_name;
+use resource::{domain_of_table_part, find_kind_by_name};
 use rpc::QueueClient;
 use rpc::client::ConfigView;
 use serde_json::{Value, json};
@@ -92,7 +92,7 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
     let found: Vec<&ConfigListed> = view
         .documents
         .iter()
-        .filter(|one| wanted(&one.key))
+        .filter(|one| wanted(&one.key) && domain_of_table_part(&one.key).is_none())
         .collect();
     if found.is_empty() && settings.name.is_some() {
         return Err(Failure::Failed(format!(

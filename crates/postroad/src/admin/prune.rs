@@ -11,15 +11,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use proto::v1::ConfigDocument;
 use resource::{
-    DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key,
-    retire_domain_document,
+    CompiledResources, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain,
+    domain_of_key, domain_of_table_part, retire_domain_document,
 };
 use rpc::QueueClient;
-use rpc::client::{ConfigChangeSet, RemovedDomain};
+use rpc::client::{ConfigChangeSet, PutError, RemovedDomain};
 use util::clock::unix_ms;
 
 use super::config::{put_error_to_failure, to_wire};
 use crate::failure::Failure;
+use crate::settings::Apply;
 
 /// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
 /// the config has no leader.
@@ -97,6 +98,43 @@ pub async fn put_and_prune(
         .map_err(put_error_to_failure)
 }
 
+/// Deletes the parts of address tables that the applied domains no longer list, and with `--prune`
+/// those of removed domains. `revision` is that of the change itself, which comes first so that a
+/// domain never lists a missing part. Returns the revision that includes both.
+///
+/// # Errors
+/// Exit code 1 if the change is rejected, 3 if the queue is unreachable.
+pub async fn delete_stale_table_parts(
+    client: &QueueClient,
+    settings: &Apply,
+    compiled: &CompiledResources,
+    revision: u64,
+) -> Result<u64, Failure> {
+    let config = client.config_client();
+    let declared: BTreeSet<String> = (compiled.documents.iter())
+        .map(|one| one.key.to_string())
+        .collect();
+    let is_stale = |key: &String| {
+        let is_applied = |domain: DocumentKey| declared.contains(&domain.to_string());
+        let domain = domain_of_table_part(key).filter(|_| !declared.contains(key));
+        domain.is_some_and(|domain| settings.prune.is_some() || is_applied(domain))
+    };
+    let stored = config.status().await?.documents.into_iter();
+    let own = stored.filter(|one| one.writer == settings.writer);
+    let change = ConfigChangeSet {
+        deletes: own.map(|one| one.key).filter(is_stale).collect(),
+        ..ConfigChangeSet::default()
+    };
+    if change.deletes.is_empty() {
+        return Ok(revision);
+    }
+    match config.put(&settings.writer, Some(revision), change).await {
+        // Another `apply` has written since, and the parts may be its own.
+        Err(PutError::Conflict { .. }) => Ok(revision),
+        put => put.map_err(put_error_to_failure),
+    }
+}
+
 fn to_removed_domain(one: &RetiredDomain) -> RemovedDomain<'_> {
     RemovedDomain {
         domain: &one.domain,
@@ -140,6 +178,7 @@ async fn find_removed(
     let own = view.documents.iter().filter(|one| one.writer == writer);
     let removed: Vec<_> = own
         .filter(|one| !names.contains(one.key.as_str()))
+        .filter(|one| domain_of_table_part(&one.key).is_none())
         .collect();
     let domains: Vec<(DocumentKey, u64)> = removed
         .iter()

@@ -17,7 +17,7 @@ use crate::settings::Apply;
 /// Timeout for getting the cluster id from the queue.
 const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns the sealed documents, and adds the account and CA bundle documents to `compiled`.
+/// Returns the sealed documents, and adds the account, alias and CA bundle documents to `compiled`.
 ///
 /// # Errors
 /// Exit code 1, listing each unusable file and its problem. Exit code 3 if the queue is
@@ -32,6 +32,7 @@ pub async fn seal_secrets(
         && compiled.accounts.is_empty()
         && compiled.sinks.is_empty()
         && compiled.ca_files.is_empty()
+        && compiled.alias_sources.is_empty()
     {
         return Ok(Vec::new());
     }
@@ -42,6 +43,9 @@ pub async fn seal_secrets(
     let found = SecretReader::new(dir, view.cluster_id()).read(compiled);
     if !found.faults.is_empty() {
         return Err(Failure::Failed(found.faults.join("\n")));
+    }
+    for warning in &found.alias_warnings {
+        eprintln!("postroad: warning: {warning}");
     }
     for file in &compiled.ca_files {
         let named = ResourceId {

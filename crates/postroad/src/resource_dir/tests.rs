@@ -345,3 +345,31 @@ fn an_oversized_file_is_refused_by_its_size() {
         ["ignoring dump.json: the input is larger than 16 MiB"]
     );
 }
+
+#[tokio::test]
+async fn an_alias_file_outside_the_directory_is_watched() {
+    let (dir, etc) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let path = etc.path().join("aliases");
+    let aliases = format!("one.example, aliases: {{files: [{{path: {path:?}}}]}}");
+    write(dir.path(), "one.yaml", &domain("one", &aliases));
+    let stop = CancellationToken::new();
+    let watched = watch_dir(dir.path().into(), stop.clone()).await.unwrap();
+    let count_and_faults = async || {
+        let status = watched.refresh_and_get_status().await.unwrap();
+        let catalog = watched.catalog.borrow().clone().unwrap();
+        let table = &catalog.aliases_for("one.example", None).unwrap().table;
+        let count = table.as_ref().unwrap().alias_count();
+        (count, status.edge_faults.len(), catalog)
+    };
+    assert!(matches!(count_and_faults().await, (None, 1, _)));
+    for (text, count, faults) in [("a: b", 1, 0), ("a: b\nc: |d", 1, 1), ("a: b\nc: d", 2, 0)] {
+        write(etc.path(), "aliases", text);
+        let found = count_and_faults().await;
+        assert_eq!((found.0, found.1), (Some(count), faults), "{text}");
+        let is_same = Arc::ptr_eq(&found.2, &count_and_faults().await.2);
+        assert!(is_same, "an unchanged file is not read again");
+    }
+    fs::remove_file(&path).unwrap();
+    assert!(matches!(count_and_faults().await, (Some(2), 1, _)));
+    stop.cancel();
+}

@@ -136,7 +136,7 @@ fn api_key_files_are_rotated_and_deleting_the_last_revokes_it() {
             .unwrap()
             .clone();
         assert!(account.verifiers.is_empty());
-        (account.api_keys.clone(), found.account_faults)
+        (account.api_keys.clone(), found.edge_faults)
     };
     let tag = AccountTag::new("default", "web");
     let [old, new] = [1, 2].map(|seed| ApiKey::generate(tag, [seed; sasl::api_key::RANDOM_BYTES]));

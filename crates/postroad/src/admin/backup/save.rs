@@ -1,11 +1,12 @@
 //! `postroad backup`.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rpc::QueueClient;
 use suppression::{SuppressionEntry, SuppressionTable, file};
@@ -20,6 +21,8 @@ use crate::admin::suppress;
 use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::input;
+use crate::resource_dir;
+use crate::secret_files::alias_file_path;
 use crate::settings::Backup;
 
 /// Prefix of the config writer names (owners of config documents) that queue nodes use to store
@@ -82,6 +85,9 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
             dir.display()
         ));
     }
+    if let Some(dir) = flags.directories.files.as_ref().filter(|_| !flags.no_files) {
+        summary.extend(outside_alias_file_notes(dir));
+    }
     unused_flags.dedup();
     if !unused_flags.is_empty() {
         summary.push(format!(
@@ -128,6 +134,23 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
          store it."
     );
     Ok(())
+}
+
+/// Names the alias files that the resources in `dir` use from elsewhere.
+fn outside_alias_file_notes(dir: &Path) -> BTreeSet<String> {
+    // A directory with invalid resources is backed up all the same.
+    let (compiled, _) = resource_dir::compile_dir(dir).unwrap_or_default();
+    let files = compiled.alias_sources.iter().flat_map(|it| &it.spec.files);
+    let is_inside = |path: &PathBuf| {
+        let rest = path.strip_prefix(dir);
+        rest.is_ok_and(|rest| rest.is_relative() && !rest.starts_with(".."))
+    };
+    let paths = files.map(|file| alias_file_path(dir, file));
+    let note = |path: PathBuf| {
+        let path = path.display();
+        format!("Not included: the alias file {path}, which is outside the directory")
+    };
+    paths.filter(|path| !is_inside(path)).map(note).collect()
 }
 
 /// Explains why applied config is not backed up. The queue stores compiled documents, with secrets

@@ -1,0 +1,266 @@
+//! Compiles alias files into their domains' documents, and remembers the last good tables. The
+//! caller reads the files: from disk, or from Kubernetes Secrets.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+
+use bytes::Bytes;
+
+use crate::alias_file::{AliasLine, AliasLineError, alias_lines, decode_alias_file};
+use crate::document::{Document, DocumentKey, DocumentKind, sha256};
+use crate::encode::{FieldErrorCollector, ResourceId};
+use crate::kind::relay_domain::encode_tables::{
+    EncodedTable, TABLE_BYTES_MAX, TableBuilder, TableError, check_alias, inline_aliases,
+    is_in_other_domain, set_alias_table,
+};
+use crate::kind::{AliasesSpec, RelayDomainSpec};
+use crate::wildcard::parse_domain_or_wildcard;
+
+/// Maximum errors, and maximum warnings, reported for one domain: one screen.
+const MESSAGES_PER_DOMAIN_MAX: usize = 20;
+
+/// The aliases of a RelayDomain that has alias files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AliasSource {
+    /// The key of the domain's document.
+    pub key: DocumentKey,
+    /// The declared domain or wildcard, as lower-case A-labels.
+    pub domain: String,
+    /// The entries and the files.
+    pub spec: AliasesSpec,
+}
+
+impl AliasSource {
+    /// Returns the aliases of a valid RelayDomain, or `None` if it has no alias files.
+    pub fn of_domain(id: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<AliasSource> {
+        let aliases = spec.aliases.as_ref().filter(|it| !it.files.is_empty())?;
+        Some(AliasSource {
+            key: DocumentKey::new(DocumentKind::RelayDomain, id.namespace, id.name),
+            domain: parse_domain_or_wildcard(&spec.domain).ok()?,
+            spec: aliases.clone(),
+        })
+    }
+}
+
+/// The content of an alias file. Cloning is cheap.
+#[derive(Clone)]
+pub struct AliasFile {
+    label: String,
+    bytes: Bytes,
+    sha256: [u8; 32],
+}
+
+impl AliasFile {
+    /// The key of the Secret, or the file in `secrets/NAME`, that holds aliases.
+    pub const SECRET_KEY: &str = "aliases";
+    /// Maximum bytes of one file, and of all files of a namespace. That is 250,000 lines of 67
+    /// bytes, and leaves three quarters of the queue's capacity for documents to the others.
+    pub const BYTES_MAX: usize = TABLE_BYTES_MAX;
+
+    /// `label` names the file in errors.
+    pub fn new(label: String, bytes: Vec<u8>) -> AliasFile {
+        AliasFile {
+            label,
+            sha256: sha256(&bytes),
+            bytes: bytes.into(),
+        }
+    }
+}
+
+/// Counts the bytes of each namespace's alias files while they are read.
+#[derive(Debug, Default)]
+pub struct AliasFileBudget(HashMap<String, usize>);
+
+impl AliasFileBudget {
+    /// Fails if the namespace's files are already too large, so that no more need be read.
+    pub fn check(&self, namespace: &str) -> Result<(), TableError> {
+        match self.0.get(namespace) {
+            Some(used) if *used > AliasFile::BYTES_MAX => Err(TableError::OverBudget),
+            _ => Ok(()),
+        }
+    }
+
+    /// Counts a file, and fails if it is one too many.
+    pub fn charge(&mut self, namespace: &str, file: &AliasFile) -> Result<(), TableError> {
+        *self.0.entry(namespace.into()).or_default() += file.bytes.len();
+        self.check(namespace)
+    }
+}
+
+/// What a user must be told about the alias files of one domain.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AliasReport {
+    /// Why the files cannot be used. The domain then keeps its last good table, if it has one.
+    pub errors: Vec<String>,
+    /// Entries that are ignored or cannot work.
+    pub warnings: Vec<String>,
+}
+
+/// Compiles alias files, and does so again only when they or their domain's aliases change.
+#[derive(Default)]
+pub struct AliasLoader {
+    domains: HashMap<DocumentKey, LoadedDomain>,
+}
+
+struct LoadedDomain {
+    source: AliasSource,
+    /// The digest of each file, or `None` if one could not be read.
+    digests: Option<Vec<[u8; 32]>>,
+    report: AliasReport,
+    last_good: Option<GoodTable>,
+}
+
+struct GoodTable {
+    table: EncodedTable,
+    /// The labels of the files that were not empty.
+    filled_files: Vec<String>,
+}
+
+impl AliasLoader {
+    /// Puts each domain's table in its document and adds the parts. `domains` holds all domains
+    /// that have alias files, each with its files or the reason why one cannot be read.
+    /// `documents` is sorted by key, before and after.
+    pub fn load<E: Display>(
+        &mut self,
+        domains: Vec<(AliasSource, Result<Vec<AliasFile>, E>)>,
+        documents: &mut Vec<Document>,
+    ) -> Vec<(DocumentKey, AliasReport)> {
+        let mut before = std::mem::take(&mut self.domains);
+        let (mut reports, mut parts) = (Vec::new(), Vec::new());
+        for (source, files) in domains {
+            let key = source.key.clone();
+            let loaded = LoadedDomain::new(source, files, before.remove(&key));
+            let mut report = loaded.report.clone();
+            if let Some(GoodTable { table, .. }) = &loaded.last_good
+                && let Ok(at) = documents.binary_search_by(|one| one.key.cmp(&key))
+            {
+                match set_alias_table(&mut documents[at], table.body.clone()) {
+                    Ok(()) => parts.extend_from_slice(&table.parts),
+                    Err(error) => report.errors.push(error.to_string()),
+                }
+            }
+            reports.push((key.clone(), report));
+            self.domains.insert(key, loaded);
+        }
+        documents.append(&mut parts);
+        documents.sort_by(|a, b| a.key.cmp(&b.key));
+        reports
+    }
+}
+
+impl LoadedDomain {
+    fn new(
+        source: AliasSource,
+        files: Result<Vec<AliasFile>, impl Display>,
+        before: Option<LoadedDomain>,
+    ) -> LoadedDomain {
+        let digests = files.as_ref().ok();
+        let digests = digests.map(|files| files.iter().map(|file| file.sha256).collect());
+        let last_good = match before {
+            Some(same) if digests.is_some() && same.digests == digests && same.source == source => {
+                return same;
+            }
+            Some(before) if before.source.domain == source.domain => before.last_good,
+            _ => None,
+        };
+        let mut report = AliasReport::default();
+        let table = match files {
+            Ok(files) => compile(&source, &files, last_good.as_ref(), &mut report),
+            Err(error) => {
+                report.errors.push(error.to_string());
+                None
+            }
+        };
+        LoadedDomain {
+            source,
+            digests,
+            report,
+            last_good: table.or(last_good),
+        }
+    }
+}
+
+fn compile(
+    source: &AliasSource,
+    files: &[AliasFile],
+    before: Option<&GoodTable>,
+    report: &mut AliasReport,
+) -> Option<GoodTable> {
+    // The inline entries were validated with the resource.
+    let check = &mut FieldErrorCollector::default();
+    let mut table = inline_aliases(check, &source.spec.entries, &source.domain);
+    let mut filled_files = Vec::new();
+    for file in files {
+        if !file.bytes.is_empty() {
+            filled_files.push(file.label.clone());
+            add_file(&mut table, file, &source.domain, report);
+        } else if before.is_some_and(|before| before.filled_files.contains(&file.label)) {
+            // A failed export or a full disk leaves this, and rejected mail is not sent again.
+            report.errors.push(format!(
+                "{} is now empty; restore it, or write a comment in it to remove its aliases",
+                file.label
+            ));
+        }
+    }
+    if !report.errors.is_empty() {
+        return None;
+    }
+    report.warnings.extend(table.find_loop(&source.domain));
+    Some(GoodTable {
+        table: table.encode(&source.key),
+        filled_files,
+    })
+}
+
+fn add_file(table: &mut TableBuilder, file: &AliasFile, declared: &str, report: &mut AliasReport) {
+    let label = &file.label;
+    let text = match decode_alias_file(&file.bytes) {
+        Ok(text) => text,
+        Err(error) => return report.errors.push(format!("{label}: {error}")),
+    };
+    let (mut foreign, mut first_foreign_line) = (0, None);
+    for alias in alias_lines(&text) {
+        if report.errors.len() >= MESSAGES_PER_DOMAIN_MAX {
+            return;
+        }
+        let AliasLine {
+            line,
+            name,
+            targets,
+        } = match alias {
+            Ok(alias) => alias,
+            Err(error) => {
+                report.errors.push(format!("{label}, {error}"));
+                continue;
+            }
+        };
+        if is_in_other_domain(&name, declared) {
+            foreign += 1;
+            first_foreign_line.get_or_insert(line);
+        } else if let Err(problem) = check_alias(&name, &targets) {
+            let name = Some(name);
+            let error = AliasLineError {
+                line,
+                name,
+                problem,
+            };
+            report.errors.push(format!("{label}, {error}"));
+        } else if name == declared {
+            // Such a line only declares the domain in Postfix's virtual alias table.
+        } else if !table.add(&name, &targets) && report.warnings.len() < MESSAGES_PER_DOMAIN_MAX {
+            report.warnings.push(format!(
+                "{label}, line {line}: alias {name} is ignored, because it is already defined; \
+                 merge the entries"
+            ));
+        }
+        if let Err(error) = table.check_size() {
+            return report.errors.push(format!("{label}, line {line}: {error}"));
+        }
+    }
+    if let Some(line) = first_foreign_line {
+        report.warnings.push(format!(
+            "{label}, line {line}: {foreign} alias(es) from here on are not in {declared} and are \
+             ignored for it; list the file in the RelayDomains of their domains too"
+        ));
+    }
+}
