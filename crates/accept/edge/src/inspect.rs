@@ -21,8 +21,8 @@ pub(crate) struct InspectionPlan {
     /// Whether to remove `Authentication-Results` fields that carry our authserv-id.
     pub removes_forged_results: bool,
     pub verification: Option<Box<Verification>>,
-    /// Header fields naming the block lists that list the client.
-    pub block_list_fields: String,
+    /// Header fields to add: the block lists that list a stranger, or a submitter's author domain.
+    pub own_fields: String,
     pub has_milters: bool,
 }
 
@@ -95,7 +95,7 @@ impl MessageInspection {
 impl IncomingMessage {
     /// Starts inspection. Call before passing any content.
     pub fn start_inspection(&mut self, plan: InspectionPlan) {
-        let adds_fields = plan.verification.is_some() || !plan.block_list_fields.is_empty();
+        let adds_fields = plan.verification.is_some() || !plan.own_fields.is_empty();
         // Milters need the whole message. It is also buffered if we add header fields that the
         // queue cannot store separately: they go into the first chunk but are known only at the
         // final dot.

@@ -44,6 +44,8 @@ pub struct AcceptancePreview {
     pub hides_client: bool,
     /// The message comes from outside a recipient's tenant, so an inbound domain can verify it.
     pub is_verified: bool,
+    /// The owner of the From domain lets the client send as the author.
+    pub is_authorized_author: bool,
     /// The recipients, each with the domain of its SRS sender if it gets one.
     pub recipients: Vec<(QueuedRecipient, Option<String>)>,
     /// What was refused, such as `MAIL FROM` or a recipient, and why.
@@ -119,9 +121,18 @@ impl PreviewTransaction<'_> {
         let sender = self.preview.sender.clone();
         let sender = sender.map_or(ReversePath::Null, ReversePath::Mailbox);
         for one in self.queued.iter() {
-            let srs = policy::plan_forwarding(self.catalog, &sender, one);
-            let srs = srs.filter(|plan| plan.uses_srs).map(|plan| plan.domain);
-            self.preview.recipients.push((one.clone(), srs));
+            let (mut one, plan) = (
+                one.clone(),
+                policy::plan_forwarding(self.catalog, &sender, one),
+            );
+            if plan
+                .as_ref()
+                .is_some_and(|it| !it.uses_srs && !it.may_keep_sender)
+            {
+                one.return_path = Some(ReversePath::Null);
+            }
+            let srs = plan.filter(|plan| plan.uses_srs).map(|plan| plan.domain);
+            self.preview.recipients.push((one, srs));
         }
         let settings = self.catalog.edge_settings();
         if settings.is_some_and(|it| !it.milters.is_empty() || !it.block_lists.is_empty()) {
@@ -232,7 +243,8 @@ impl PreviewTransaction<'_> {
         let domain = self.sender.mailbox().map(Mailbox::destination);
         let domain = domain.as_ref().map(|domain| domain.as_str());
         let mut tenants = self.queued.iter().map(|one| &one.admission.tenant);
-        self.preview.is_verified = !authors.as_ref().is_some_and(is_own)
+        self.preview.is_authorized_author = authors.as_ref().is_some_and(is_own);
+        self.preview.is_verified = !self.preview.is_authorized_author
             && tenants.any(|tenant| policy::is_external_to(catalog, client, domain, tenant));
         if self.sender.mailbox().is_none() {
             self.assign_null_sender(authors.as_ref())?;
@@ -252,8 +264,9 @@ impl PreviewTransaction<'_> {
             self.submitter = Some(RecipientAdmission::from(sender));
         }
         if let Some(submitter) = &self.submitter
-            && let Some(author) = authors.and_then(|authors| authors.from.first())
-            && let Some(copy) = policy::expand_sender_archive(catalog, submitter, author)?
+            && let Some(authors) = authors
+            && let Some(copy) =
+                policy::expand_sender_archive(catalog, &self.client, submitter, authors)?
         {
             self.queued.add(copy);
         }

@@ -1,4 +1,4 @@
-//! Decides which mail gets an SRS address as its sender, and which recipients are SRS addresses.
+//! Decides on the envelope sender of forwarded mail, and which recipients are SRS addresses.
 
 use message::{Mailbox, ReversePath};
 use resource::{Catalog, RewriteSender};
@@ -6,25 +6,61 @@ use resource::{Catalog, RewriteSender};
 use crate::QueuedRecipient;
 use crate::srs::{SrsError, SrsKey, has_srs_form};
 
-/// Returns the domain of the SRS address that replaces `sender` for this recipient, or `None` if
-/// the sender stays.
-pub fn srs_domain(
+/// How an inbound domain forwards mail to one recipient.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardingPlan {
+    /// The forwarding domain.
+    pub domain: String,
+    /// The sender becomes an SRS address in `domain`.
+    pub uses_srs: bool,
+    /// Without an SRS address, the sender stays. Otherwise it becomes the null sender.
+    pub may_keep_sender: bool,
+}
+
+/// Returns how mail from `sender` is forwarded to `recipient`, or `None` if it is not forwarded.
+pub fn plan_forwarding(
     catalog: &Catalog,
     sender: &ReversePath,
     recipient: &QueuedRecipient,
-) -> Option<String> {
-    let admission = &recipient.admission;
-    let sender = sender.mailbox().filter(|_| admission.principal.is_none())?;
+) -> Option<ForwardingPlan> {
+    if recipient.admission.principal.is_some() {
+        return None;
+    }
+    let tenant = &*recipient.admission.tenant;
     let destination = recipient.mailbox.destination();
     let addressed = recipient.forwarded_by.as_ref().unwrap_or(&destination);
     let (domain, settings) =
-        catalog.forwarding_domain(&admission.tenant, addressed.as_str(), destination.as_str())?;
-    // The SPF records of these domains allow the relay already.
+        catalog.forwarding_domain(tenant, addressed.as_str(), destination.as_str())?;
+    let rewrites = settings.rewrite_sender != RewriteSender::Never;
+    let mut plan = ForwardingPlan {
+        domain: domain.to_owned(),
+        uses_srs: false,
+        may_keep_sender: false,
+    };
+    // A bounce of an archive copy would tell the sender where the archive is.
+    let Some(sender) = sender
+        .mailbox()
+        .filter(|_| !(rewrites && recipient.is_archive))
+    else {
+        return Some(plan);
+    };
     let sender = sender.destination();
-    let is_own = sender.as_str() == domain
-        || catalog.declared_outbound_domain(sender.as_str()).is_some()
-            && catalog.tenant_owning_domain(sender.as_str()) == Some(&*admission.tenant);
-    (settings.rewrite_sender != RewriteSender::Never && !is_own).then(|| domain.to_owned())
+    let sender = sender.as_str();
+    let owner = tenant_sending_from(catalog, sender);
+    // The SPF records of these domains allow the relay already.
+    let is_own = sender == domain
+        || catalog.declared_outbound_domain(sender).is_some() && owner == Some(tenant);
+    plan.uses_srs = rewrites && !is_own;
+    // So do those of another tenant's domains, from which this tenant must not send.
+    plan.may_keep_sender = owner.is_none_or(|owner| owner == tenant);
+    Some(plan)
+}
+
+/// Returns the tenant that owns `domain` or has its return paths there. The domain's SPF record
+/// then probably allows the relay.
+pub fn tenant_sending_from<'a>(catalog: &'a Catalog, domain: &str) -> Option<&'a str> {
+    let owner = catalog.tenant_owning_domain(domain);
+    owner.or_else(|| catalog.return_path_tenant(domain))
 }
 
 /// Returns true if `recipient` has the form of an SRS address, in a domain that issues them.

@@ -4,6 +4,11 @@
 use crate::catalog::Catalog;
 use crate::kind::{ForwardingSpec, RewriteSender, Verification};
 
+/// The field with which an edge node marks forwarded mail whose client may send as its author, but
+/// not for the forwarding tenant. Its value is the From domain, for which the mail is then signed.
+/// It counts only as the first field of the head, which a client cannot write.
+pub const AUTHORIZED_AUTHOR_FIELD: &str = "X-Postroad-Authorized-Author";
+
 /// Why a domain that seals forwarded mail cannot do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealObstacle {

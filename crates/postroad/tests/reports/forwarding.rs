@@ -25,21 +25,33 @@ fn outbound_through(hop: &MockNextHop, dkim: &str) -> String {
     format!("outbound: {{networks: [10.0.0.0/8], smartHosts: [{host}], dkim: {dkim}}}")
 }
 
+fn in_tenant(tenant: &str, resource: &str) -> String {
+    resource.replace("metadata: {", &format!("metadata: {{namespace: {tenant}, "))
+}
+
+fn message_from(author: &str) -> String {
+    format!("From: {author}\r\nSubject: order\r\n\r\nHello")
+}
+
 fn sender_of(attempt: &RecordedDeliveryAttempt) -> &str {
     attempt.mail.split(['<', '>']).nth(1).unwrap()
 }
 
-fn reply_to_rcpt(env: &TestEnv, recipient: &str) -> String {
+/// Returns the reply to the last of `commands`.
+fn last_reply(env: &TestEnv, commands: &[&str]) -> String {
     let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
     let mut reply = read_crlf_line(&mut lines).unwrap();
-    let rcpt = format!("RCPT TO:<{recipient}>");
-    for command in ["HELO client.example", "MAIL FROM:<>", &rcpt] {
+    for command in ["HELO client.example"].iter().chain(commands) {
         let line = format!("{command}\r\n");
         socket.write_all(line.as_bytes()).unwrap();
         reply = read_crlf_line(&mut lines).unwrap();
     }
     reply
+}
+
+fn reply_to_rcpt(env: &TestEnv, recipient: &str) -> String {
+    last_reply(env, &["MAIL FROM:<>", &format!("RCPT TO:<{recipient}>")])
 }
 
 #[test]
@@ -103,8 +115,13 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
     }
 
     for sender in ["", "ann@shop.example", "ann@news.example"] {
-        let forwarded = forward(sender, "info@shop.example", &shop);
-        assert_eq!(sender_of(&forwarded), sender);
+        submit_over_smtp(
+            &env,
+            sender,
+            "info@shop.example",
+            &message_from("ann@origin.example"),
+        );
+        assert_eq!(sender_of(&shop.next_attempt()), sender);
     }
     let plain = forward("ann@origin.example", "info@club.example", &club);
     assert_eq!(sender_of(&plain), "ann@origin.example");
@@ -127,6 +144,11 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
         let line = format!("postroad_arc_seals_total{counted}\n");
         assert!(metrics.contains(&line), "{metrics}");
     }
+
+    let claim = "X-Postroad-Authorized-Author: shop.example\r\n".to_owned();
+    let claim = claim + &message_from("boss@shop.example");
+    submit_over_smtp(&env, "ann@origin.example", "info@quiet.example", &claim);
+    assert!(!club.next_attempt().content.contains("DKIM-Signature:"));
 
     // The key outlives the process.
     up.stop();
@@ -161,4 +183,130 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
     assert!(sender_of(&again).starts_with("SRS1="), "{again:?}");
     let bounce = forward("", sender_of(&again), &shop);
     assert_eq!(bounce.rcpt, "RCPT TO:<Ann@origin.example>");
+}
+
+/// `strict.example` has a DMARC policy and no SPF record. Lookups of other names fail.
+#[test]
+fn forwarding_lends_no_spf_to_forgeries_and_reveals_no_archive() {
+    let [hop, vault] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
+    let env = TestEnv::new(hop.port);
+    let forwarding = |domain: &str, inbound: &str, hop: &MockNextHop| {
+        let outbound = outbound_through(hop, "{mode: 'Off'}");
+        let aliases = "aliases: {catchAll: [bob@away.example]}";
+        relay_domain(
+            domain,
+            &format!("{aliases}, inbound: {{{inbound}}}, {outbound}"),
+        )
+    };
+    let never = "forwarding: {rewriteSender: Never}";
+    let archiving = format!(
+        "inbound: {{archive: copy@vault.example, targets: [{{host: 127.0.0.1, port: {}}}]}}, {}",
+        hop.port,
+        outbound_through(&vault, "{mode: 'Off'}")
+    );
+    let domains = [
+        forwarding("strict.example", "", &hop),
+        forwarding("shop.example", "", &hop),
+        forwarding("club.example", never, &hop),
+        relay_domain("old.strict.example", &archiving),
+        in_tenant("other", &forwarding("other.example", never, &hop)),
+    ];
+    env.write_resource_file("domains", &domains.concat());
+    let _up = env.start_relay(&["--hostname", "mx.strict.example"]);
+    let (ann, boss, cat) = (
+        "ann@origin.example",
+        "boss@strict.example",
+        "cat@shop.example",
+    );
+    let send = |sender: &str, author: &str, domain: &str| {
+        let mail = format!("MAIL FROM:<{sender}>");
+        let rcpt = format!("RCPT TO:<info@{domain}.example>");
+        last_reply(
+            &env,
+            &[&mail, &rcpt, "DATA", &(message_from(author) + "\r\n.")],
+        )
+    };
+    let crowd: Vec<_> = (0..8).map(|n| format!("a@{n}.example, ")).collect();
+    let crowd = crowd.concat() + boss;
+    for (sender, author, domain, expected) in [
+        (boss, boss, "strict", "550 5.7.1"),
+        ("a@sub.strict.example", boss, "strict", "550 5.7.1"),
+        (boss, boss, "club", "550 5.7.1"),
+        (boss, boss, "other", "550 5.7.1"),
+        ("", boss, "shop", "550 5.7.1"),
+        (boss, &crowd, "strict", "550 5.7.1"),
+        (cat, cat, "shop", "451 4.3.0"),
+    ] {
+        let reply = send(sender, author, domain);
+        let is_expected = reply.starts_with(expected) && reply.contains("cannot forward");
+        assert!(is_expected, "{sender} {author} {domain}: {reply}");
+    }
+    for (sender, author, domain, expected) in [
+        (ann, boss, "strict", ann),
+        (ann, "boss@sub.strict.example", "strict", ann),
+        (ann, ann, "strict", "SRS0"),
+        (ann, boss, "shop", "SRS0"),
+        (ann, ann, "other", ann),
+        (cat, cat, "other", ""),
+    ] {
+        assert!(send(sender, author, domain).starts_with("250"));
+        let forwarded = hop.next_attempt();
+        let found = sender_of(&forwarded).split('=').next();
+        assert_eq!(found, Some(expected), "{sender} {author} {domain}");
+    }
+    for sender in [ann, boss] {
+        assert!(send(sender, sender, "old.strict").starts_with("250"));
+        assert_eq!(sender_of(&hop.next_attempt()), sender);
+        assert_eq!(sender_of(&vault.next_attempt()), "");
+    }
+}
+
+#[test]
+fn mail_of_another_tenant_is_signed_for_its_author_and_bounced_by_the_forwarder() {
+    let [away, bank] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
+    let refusing = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
+    let env = TestEnv::new(away.port);
+    let secret = env.resource_dir().join("secrets/rsa");
+    std::fs::create_dir_all(&secret).unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    std::fs::write(secret.join("private.key"), key.serialize_pem()).unwrap();
+    let submitting = format!(
+        "inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}, outbound: {{networks: \
+         [127.0.0.1/32], dkim: {{mode: Imported, keys: [{{selector: s1, secretName: rsa}}]}}}}",
+        bank.port
+    );
+    let forwarding = |domain: &str, hop: &MockNextHop| {
+        let spec = "aliases: {catchAll: [bob@away.example]}, inbound: {}";
+        let spec = format!("{spec}, {}", outbound_through(hop, "{mode: 'Off'}"));
+        in_tenant("other", &relay_domain(domain, &spec))
+    };
+    let domains = [
+        relay_domain("bank.example", &submitting),
+        forwarding("club.example", &away),
+        forwarding("shop.example", &refusing),
+    ];
+    env.write_resource_file("domains", &domains.concat());
+    // Without a qualified hostname, a bounce comes from one of the tenant's domains.
+    let _up = env.start_relay(&["--hostname", "15b0717dc4c2"]);
+    let ann = "ann@bank.example";
+
+    submit_over_smtp(&env, ann, "info@club.example", &message_from(ann));
+    let forwarded = away.next_attempt();
+    assert!(sender_of(&forwarded).ends_with("=ann@club.example"));
+    let content = &forwarded.content;
+    let is_signed = content.starts_with("DKIM-Signature:") && content.contains("d=bank.example;");
+    assert!(is_signed, "{content}");
+    let mut check = env.postroad_command(&["check", "--from", ann, "--to", "info@club.example"]);
+    let predicted = check.arg("-f").arg(env.resource_dir()).output().unwrap();
+    let predicted = String::from_utf8(predicted.stdout).unwrap();
+    assert!(predicted.contains("DKIM for bank.example"), "{predicted}");
+
+    submit_over_smtp(&env, ann, "info@shop.example", &message_from(ann));
+    let bounce = bank.next_attempt();
+    assert_eq!(bounce.rcpt, "RCPT TO:<ann@bank.example>");
+    let content = &bounce.content;
+    assert!(content.contains("<postmaster@shop.example>"), "{content}");
+    for text in ["club.example", "DKIM-Signature:"] {
+        assert!(!content.contains(text), "{content}");
+    }
 }

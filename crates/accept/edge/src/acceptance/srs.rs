@@ -1,12 +1,14 @@
-//! Gives forwarded mail an SRS address as its sender, and accepts bounces to such addresses.
+//! Chooses the envelope sender of forwarded mail, and accepts bounces to its SRS addresses.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
+use auth::dmarc::{DmarcResult, Policy};
+use auth::{Outcome, common_suffix_label_count};
 use futures::FutureExt;
-use message::{Reply, ReversePath};
+use message::{Mailbox, Reply, ReversePath};
 use policy::{Expansion, PolicyResult, QueuedRecipient, Refusal, SrsError, SrsKey};
-use resource::Catalog;
+use resource::{AUTHORIZED_AUTHOR_FIELD, Catalog};
 use rpc::client::{ClusterKeyKind, SRS_KEY_RECORD_NAME};
 use util::clock::unix_seconds;
 
@@ -27,6 +29,44 @@ impl ClusterKeyKind for StoredSrsKey {
     }
 }
 
+/// The DMARC results of the From domains for which a message may be forged. Such a message must not
+/// leave with an envelope sender that makes it pass DMARC at the next hop.
+#[derive(Default)]
+pub(super) struct UnprovenAuthors(Vec<DmarcResult>);
+
+impl UnprovenAuthors {
+    pub(super) fn new(mut results: Vec<DmarcResult>) -> UnprovenAuthors {
+        // A From field with too many domains to check has only a disposition.
+        results.retain(|result| {
+            matches!(result.outcome, Outcome::Fail | Outcome::TempError)
+                || result.disposition == Policy::Reject
+        });
+        UnprovenAuthors(results)
+    }
+
+    /// Returns a result whose domain a receiver may consider aligned with `domain`. Receivers
+    /// disagree on where an organization's domain begins, so two common labels are enough.
+    fn aligned_with(&self, domain: &str) -> Option<&DmarcResult> {
+        let is_aligned = |author: &str| common_suffix_label_count(author, domain) >= 2;
+        let mut results = self.0.iter();
+        results.find(|result| result.domain.as_deref().is_none_or(is_aligned))
+    }
+
+    /// Refuses to forward the message if the SPF record of `domain` would vouch for its author.
+    fn check_spf_domain(&self, domain: &str) -> PolicyResult {
+        let Some(result) = self.aligned_with(domain) else {
+            return Ok(());
+        };
+        let author = result.domain.as_deref().unwrap_or("every From domain");
+        let reply = match result.outcome {
+            Outcome::TempError => Reply::try_again(),
+            _ => Reply::dmarc_rejected(),
+        };
+        let reason = format!("cannot forward the message unless it passes DMARC for {author}");
+        Err(Refusal::with_visible_reason(reply, reason))
+    }
+}
+
 impl MailClient {
     /// Sets the return path of each recipient that an inbound domain forwards to.
     pub(super) async fn rewrite_forwarded_senders(
@@ -34,29 +74,71 @@ impl MailClient {
         transaction: &mut MailTransaction,
     ) -> PolicyResult {
         let catalog = self.require_catalog()?;
-        let path = transaction.queued_sender().clone();
-        let domain_for = |one: &QueuedRecipient| policy::srs_domain(&catalog, &path, one);
-        let is_needed = transaction
-            .recipients
-            .iter()
-            .any(|one| domain_for(one).is_some());
-        let Some(sender) = path.mailbox().filter(|_| is_needed) else {
-            return Ok(());
+        let plan_for = |path: &ReversePath, recipient: &QueuedRecipient| {
+            policy::plan_forwarding(&catalog, path, recipient)
         };
-        let key = self.srs_key().boxed().await?;
+        let (path, mut recipients) = (transaction.queued_sender(), transaction.recipients.iter());
+        if !recipients.any(|one| plan_for(path, one).is_some()) {
+            return Ok(());
+        }
+        let (path, unproven) = (path.clone(), &transaction.unproven_authors);
         let mut by_domain = HashMap::new();
         for recipient in transaction.recipients.iter_mut() {
-            let Some(domain) = domain_for(recipient) else {
+            let Some(plan) = plan_for(&path, recipient) else {
                 continue;
             };
-            let address = by_domain.entry(domain).or_insert_with_key(|domain| {
-                key.encode(&recipient.admission.tenant, domain, sender, unix_seconds())
-            });
-            // If the address is too long, the sender stays: SPF may fail, but a bounce gets back.
-            count_address(address.as_ref().map_or("too_long", |_| "rewritten"));
-            recipient.return_path = address.clone().map(ReversePath::Mailbox);
+            let is_forged_here = unproven.aligned_with(&plan.domain).is_some();
+            if plan.uses_srs && is_forged_here {
+                count_address("withheld");
+            } else if let Some(sender) = path.mailbox().filter(|_| plan.uses_srs) {
+                let (key, tenant) = (self.srs_key().boxed().await?, &recipient.admission.tenant);
+                let address = by_domain.entry(plan.domain);
+                let address = address.or_insert_with_key(|domain| {
+                    key.encode(tenant, domain, sender, unix_seconds())
+                });
+                // If the address is too long, SPF may fail, but a bounce gets back.
+                count_address(address.as_ref().map_or("too_long", |_| "rewritten"));
+                if let Some(address) = address {
+                    recipient.return_path = Some(ReversePath::Mailbox(address.clone()));
+                    continue;
+                }
+            }
+            let kept = path.mailbox().filter(|_| plan.may_keep_sender);
+            if kept.is_none() && path.mailbox().is_some() {
+                recipient.return_path = Some(ReversePath::Null);
+            }
+            match kept.map(Mailbox::destination) {
+                // An archive is meant to get forgeries too.
+                _ if recipient.is_archive => {}
+                // RFC 7208 section 2.4: for the null sender, SPF checks the relay's name.
+                None => unproven.check_spf_domain(&self.hostname)?,
+                Some(domain) => {
+                    let owner = policy::tenant_sending_from(&catalog, domain.as_str());
+                    if is_forged_here || owner.is_some() {
+                        unproven.check_spf_domain(domain.as_str())?;
+                    }
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Returns the field that lets delivery nodes sign the message for its author's domain, if it
+    /// is forwarded. The caller has checked that the client may send as the author.
+    pub(super) fn author_field_if_forwarded(
+        catalog: &Catalog,
+        transaction: &MailTransaction,
+        author: &Mailbox,
+    ) -> Option<String> {
+        let is_forwarded =
+            |one| policy::plan_forwarding(catalog, &ReversePath::Null, one).is_some();
+        let is_needed = transaction.recipients.iter().any(is_forwarded);
+        is_needed.then(|| {
+            format!(
+                "{AUTHORIZED_AUTHOR_FIELD}: {}\r\n",
+                author.destination().as_str()
+            )
+        })
     }
 
     /// Returns the addresses to queue for an SRS address: the original sender's.

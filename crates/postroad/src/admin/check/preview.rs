@@ -128,6 +128,7 @@ fn report_recipients(
             tenant: &queued.admission.tenant,
             has_principal: queued.admission.principal.is_some(),
             is_verified: accepted.is_verified,
+            is_authorized_author: accepted.is_authorized_author,
             sender: accepted.sender.as_ref(),
             recipient: &queued.mailbox,
             original: queued.original.as_ref(),
@@ -138,7 +139,11 @@ fn report_recipients(
         let signed = delivery.return_path_domain.as_ref();
         let mail_from = (delivery.smart_host_sender.clone().or(srs))
             .or(signed.map(|domain| format!("{SIGNED_RETURN_PATH_PREFIX}...@{domain}")))
-            .or(accepted.sender.as_ref().map(String::from));
+            .or(accepted
+                .sender
+                .as_ref()
+                .filter(|_| queued.return_path.is_none())
+                .map(String::from));
         RecipientReport {
             to: queued.mailbox.to_string(),
             original: queued.original.as_ref().map(String::from),

@@ -8,7 +8,8 @@
 //! `d=` is the From domain, provided that the message's tenant owned it when the message was
 //! accepted. A message is signed once for all items that this node has leased ([`SignatureCache`]);
 //! another node or a later attempt signs again. A submission that is sent unsigned is counted and
-//! logged with the reason. Forwarded mail gets an ARC seal instead (`seal.rs`).
+//! logged with the reason. Forwarded mail gets an ARC seal instead (`seal.rs`), unless a client of
+//! its author's tenant submitted it.
 
 mod files;
 mod header;
@@ -108,7 +109,7 @@ impl SignatureCache {
         let keys = self.keys.borrow().clone();
         if !work.has_trusted_sender()
             && let Some(catalog) = { configured.catalog.borrow().clone() }
-            && let Some(domain) = seal::sealing_domain(&catalog, work)
+            && let Some((domain, wants_seal)) = seal::forwarding_domain(&catalog, work)
         {
             let sealer = seal::Sealer {
                 queue,
@@ -119,16 +120,30 @@ impl SignatureCache {
             };
             let seals = work.signature.seals_of(&domain);
             let seal = seals.result_cell_for(edit, rewritten);
+            let sign_or_seal = || async {
+                // A smart host's fixed `sender` replaces the author.
+                if edit.sender.is_none()
+                    && let Some(tenant) = seal::authorizing_tenant(queue, &catalog, work).await?
+                {
+                    let tenant = Some(tenant);
+                    sign_message(queue, configured, work, &keys, edit, rewritten, tenant).await
+                } else if wants_seal {
+                    sealer.seal(edit, rewritten).await
+                } else {
+                    Ok(SigningResult::default())
+                }
+            };
             // Box the future, so that it does not increase the size of every connection task.
-            let made = seal.get_or_try_init(|| Box::pin(sealer.seal(edit, rewritten)));
+            let made = seal.get_or_try_init(|| Box::pin(sign_or_seal()));
             return made.await.cloned();
         }
         if keys.is_empty() {
             return Ok(SigningResult::default());
         }
         let signature = work.signature.result_cell_for(edit, rewritten);
-        let made = signature
-            .get_or_try_init(|| sign_message(queue, configured, work, &keys, edit, rewritten));
+        let made = signature.get_or_try_init(|| {
+            sign_message(queue, configured, work, &keys, edit, rewritten, None)
+        });
         made.await.cloned()
     }
 
@@ -150,7 +165,8 @@ pub(crate) async fn read_original_header(
     Ok(message.map(|message| message.header))
 }
 
-/// Reads the message once and signs it.
+/// Reads the message once and signs it. `author_tenant` authorized a message that the item's tenant
+/// only forwards.
 async fn sign_message(
     queue: &QueueClient,
     configured: &LiveConfig,
@@ -158,11 +174,13 @@ async fn sign_message(
     keys: &SigningKeys,
     edit: &HeaderEdit,
     rewritten: &RewrittenFields,
+    author_tenant: Option<&str>,
 ) -> Result<SigningResult, BodyReadError> {
     let metadata = work.handout.message.as_ref();
     // Sign only authorized submissions and the queue's own DSNs. Anyone can put the tenant's domain
     // in From of an inbound message.
-    let Some(metadata) = metadata.filter(|m| m.has_principal || m.is_report) else {
+    let Some(metadata) = metadata.filter(|_| work.has_trusted_sender() || author_tenant.is_some())
+    else {
         return Ok(SigningResult::default());
     };
     let unsigned = |reason, domain: &str| {
@@ -190,7 +208,7 @@ async fn sign_message(
     let sender = Mailbox::parse(&metadata.return_path, true).ok();
     let sender = sender.map(|sender| sender.destination());
     let accepted = MessageAcceptance {
-        tenant: &metadata.tenant,
+        tenant: author_tenant.unwrap_or(&metadata.tenant),
         at_ms: metadata.arrived_ms,
         sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
     };
@@ -204,7 +222,7 @@ async fn sign_message(
             .filter(|_| edit.sender.is_none() || !is_foreign)
     } else {
         keys_for_author(&catalog, &author, accepted, keys).or_else(|| {
-            let test_keys = keys.for_domain(&metadata.tenant, configured.config.test_domain?)?;
+            let test_keys = keys.for_domain(accepted.tenant, configured.config.test_domain?)?;
             Some((author.clone(), test_keys))
         })
     };

@@ -20,6 +20,8 @@ pub struct QueuedMail<'a> {
     pub has_principal: bool,
     /// The edge node would verify the message, which a seal requires.
     pub is_verified: bool,
+    /// The owner of the From domain lets the client send as the author.
+    pub is_authorized_author: bool,
     /// The envelope sender, or `None` for the null sender.
     pub sender: Option<&'a Mailbox>,
     /// The address that the next hop gets.
@@ -116,12 +118,23 @@ pub fn preview_delivery(
         }
     } else {
         let addressed = addressed.as_deref().unwrap_or(&destination);
-        match catalog.forwarding_domain(mail.tenant, addressed, &destination) {
-            Some((_, settings)) if settings.seal && !mail.is_verified => {
+        let author = author
+            .as_deref()
+            .filter(|_| mail.is_authorized_author && edit.sender.is_none());
+        let owned = author.and_then(|author| Some((author, catalog.tenant_owning_domain(author)?)));
+        match (
+            catalog.forwarding_domain(mail.tenant, addressed, &destination),
+            owned,
+        ) {
+            (Some(_), Some((author, tenant))) => {
+                let accepted = MessageAcceptance { tenant, ..accepted };
+                preview_dkim(catalog, keys, author, accepted, edit.single_signature)
+            }
+            (Some((_, settings)), _) if settings.seal && !mail.is_verified => {
                 let reason = "mail from the relay's own clients is not verified for an ARC seal";
                 SigningPreview::Unsigned(reason.into())
             }
-            Some((domain, settings)) if settings.seal => {
+            (Some((domain, settings)), _) if settings.seal => {
                 preview_seal(catalog, keys, domain, accepted)
             }
             _ => SigningPreview::Unsigned("the tenant did not submit the message".into()),

@@ -8,7 +8,7 @@ use auth::arc::seal::{ArcSet, Unsealable};
 use auth::dkim::sign::SignError;
 use lease::signature_sharing::RewrittenFields;
 use message::header::split_fields;
-use resource::{Catalog, MessageAcceptance};
+use resource::{AUTHORIZED_AUTHOR_FIELD, Catalog, MessageAcceptance};
 use rpc::QueueClient;
 
 use super::reader::MessageReader;
@@ -46,13 +46,33 @@ pub(super) struct Sealer<'a> {
     pub(super) domain: &'a str,
 }
 
-/// Returns the domain that forwards the item, if it asks for a seal.
-pub(super) fn sealing_domain(catalog: &Catalog, work: &DeliveryItem) -> Option<String> {
+/// Returns the domain that forwards the item, and whether it asks for a seal.
+pub(super) fn forwarding_domain(catalog: &Catalog, work: &DeliveryItem) -> Option<(String, bool)> {
     let addressed = work.addressed_domain();
     let destination = work.destination();
     let addressed = addressed.as_ref().map_or(destination, |it| it.as_str());
     let (domain, settings) = catalog.forwarding_domain(work.tenant(), addressed, destination)?;
-    settings.seal.then(|| domain.to_owned())
+    Some((domain.to_owned(), settings.seal))
+}
+
+/// Returns the tenant that owns the From domain, if the edge node found that its client submitted
+/// the message.
+///
+/// # Errors
+/// The body is currently unreadable.
+pub(super) async fn authorizing_tenant<'a>(
+    queue: &QueueClient,
+    catalog: &'a Catalog,
+    work: &DeliveryItem,
+) -> Result<Option<&'a str>, BodyReadError> {
+    let header = super::read_original_header(queue, work).await?;
+    Ok(header.and_then(|header| {
+        let authorized = own_field(header.block(), work, AUTHORIZED_AUTHOR_FIELD)?;
+        // A milter may have changed From since.
+        let author = header.author_domain().ok();
+        let author = author.filter(|author| author.as_bytes() == authorized.trim_ascii())?;
+        catalog.tenant_owning_domain(&author)
+    }))
 }
 
 /// Returns the signing domain and key with which `domain` seals mail that arrived at `at_ms`.
@@ -123,8 +143,8 @@ impl Sealer<'_> {
         let form = &MessageConversion::Whole;
         let message = MessageReader::open_and_read_header(queue, work, form).await?;
         let message = message.ok_or(NotSealed::Header)?;
-        let results = own_results(message.header.block(), work).ok_or(NotSealed::NotVerified)?;
-        let results = results.to_vec();
+        let results = own_field(message.header.block(), work, "Authentication-Results");
+        let results = results.ok_or(NotSealed::NotVerified)?.to_vec();
         let whole = message.read_and_hash_for_signing(queue, work).await?;
         let whole = whole.ok_or(NotSealed::Header)?;
         let header = whole.header.with_edit(edit).ok_or(NotSealed::Header)?;
@@ -138,11 +158,11 @@ impl Sealer<'_> {
     }
 }
 
-/// Returns the value of the `Authentication-Results` field that the edge node wrote. It is first in
-/// the head, which the queue stores apart from anything that the client sent.
-fn own_results<'a>(block: &'a [u8], work: &DeliveryItem) -> Option<&'a [u8]> {
+/// Returns the value of the field `name` if the edge node wrote it. It is then first in the head,
+/// which the queue stores apart from anything that the client sent.
+fn own_field<'a>(block: &'a [u8], work: &DeliveryItem, name: &str) -> Option<&'a [u8]> {
     let head = work.handout.message.as_ref()?.head.as_ref()?;
     let first = split_fields(block).next()?;
     let is_in_head = first.whole.len() <= head.size as usize;
-    (is_in_head && first.has_name(b"Authentication-Results")).then_some(first.value)
+    (is_in_head && first.has_name(name.as_bytes())).then_some(first.value)
 }
