@@ -35,6 +35,8 @@ const DELAY_BETWEEN_CONNECTIONS: Duration = Duration::from_millis(10);
 struct Answer {
     /// The reason why the node rejected the directory and keeps its previous config, if so.
     rejected: Option<String>,
+    /// Why the node cannot use one of the alias files, if so. Older nodes leave this out.
+    alias_fault: Option<String>,
 }
 
 /// Why a change is not known to be in effect on a node.
@@ -45,6 +47,8 @@ pub enum NotInEffect {
          {0}"
     )]
     Rejected(String),
+    #[error("the node cannot use an alias file and is keeping its previous aliases: {0}")]
+    AliasFile(String),
     #[error("the node did not confirm the change within {} s; check the node's log, or increase --wait", .0.as_secs())]
     Timeout(Duration),
     #[error("cannot query the node: {0}")]
@@ -142,10 +146,14 @@ impl StatusSocketServer {
         };
         let trusted = [0, owner, rustix::process::geteuid().as_raw()];
         let is_trusted = trusted.contains(&stream.peer_cred()?.uid());
-        let rejected = status
-            .rejected
-            .map(|cause| cause_for_peer(&cause, is_trusted));
-        let answer = serde_json::to_vec(&Answer { rejected })?;
+        let for_peer = |cause: &String| cause_for_peer(cause, is_trusted);
+        let rejected = status.rejected.as_ref().map(for_peer);
+        // The response has room for one cause.
+        let alias_fault = status.alias_faults.first().filter(|_| rejected.is_none());
+        let answer = serde_json::to_vec(&Answer {
+            rejected,
+            alias_fault: alias_fault.map(for_peer),
+        })?;
         stream.write_all(&answer).await
     }
 }
@@ -163,15 +171,29 @@ fn cause_for_peer(cause: &str, is_trusted: bool) -> String {
 /// Waits until the nodes on this machine that read `dir` use its current content, and returns their
 /// number.
 pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEffect> {
+    Ok(query_nodes(dir, wait).await?.len())
+}
+
+/// Like [`wait_for_nodes`], but also fails if a node cannot use an alias file. The caller may be
+/// able to read a file that the node cannot.
+pub async fn wait_for_aliases(dir: &Path, wait: Duration) -> Result<usize, NotInEffect> {
+    let answers = query_nodes(dir, wait).await?;
+    let nodes = answers.len();
+    let fault = answers.into_iter().find_map(|answer| answer.alias_fault);
+    fault.map_or(Ok(nodes), |fault| Err(NotInEffect::AliasFile(fault)))
+}
+
+/// Returns the answers of the nodes that read `dir`, unless one has rejected it.
+async fn query_nodes(dir: &Path, wait: Duration) -> Result<Vec<Answer>, NotInEffect> {
     if !cfg!(target_os = "linux") {
-        return Ok(0);
+        return Ok(Vec::new());
     }
     let id = dir_id(&tokio::fs::metadata(dir).await?);
     let names = find_socket_names(id).await?;
     let questions = names
         .into_iter()
         .map(|name| timeout(wait, query_node(name)));
-    let mut nodes = 0;
+    let mut answers = Vec::new();
     for answer in join_all(questions).await {
         let Some(answer) = answer.map_err(|_| NotInEffect::Timeout(wait))?? else {
             continue;
@@ -179,9 +201,9 @@ pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEf
         if let Some(cause) = answer.rejected {
             return Err(NotInEffect::Rejected(cause));
         }
-        nodes += 1;
+        answers.push(answer);
     }
-    Ok(nodes)
+    Ok(answers)
 }
 
 /// Queries one node. Returns `None` if no node listens there or it has stopped.
@@ -261,6 +283,32 @@ mod tests {
             }
         };
         timeout(NODE_WAIT_TIMEOUT, found).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_alias_file_that_the_node_cannot_read_is_not_in_effect() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: a}\n\
+                    spec: {domain: a.example, outbound: {}, aliases: {files: [{path: list}]}}\n";
+        fs::write(dir.path().join("a.yaml"), text).unwrap();
+        let (_files, server) = bind(dir.path()).await;
+        tokio::spawn(server.run());
+        let result = wait_for_aliases(dir.path(), NODE_WAIT_TIMEOUT).await;
+        assert!(
+            matches!(result, Err(NotInEffect::AliasFile(_))),
+            "{result:?}"
+        );
+        assert_eq!(
+            wait_for_nodes(dir.path(), NODE_WAIT_TIMEOUT).await.unwrap(),
+            1
+        );
+        fs::write(dir.path().join("list"), "root: ann@b.example\n").unwrap();
+        assert_eq!(
+            wait_for_aliases(dir.path(), NODE_WAIT_TIMEOUT)
+                .await
+                .unwrap(),
+            1
+        );
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@ use message::{AddressError, DsnNotifyFlags, Mailbox};
 
 use super::error::SendmailError;
 use super::options::Options;
+use super::own_host::OwnHost;
 use super::user::LocalUser;
 use crate::spool::{SpoolEnvelope, SpoolRecipient};
 
@@ -17,7 +18,10 @@ use crate::spool::{SpoolEnvelope, SpoolRecipient};
 pub const MESSAGE_BYTES_MAX: u64 = 128 << 20;
 /// Maximum characters of the sender's full name. More would not fit on a header line.
 const FULL_NAME_CHARS_MAX: usize = 200;
+/// Characters kept of an invalid address: enough to recognize it.
+const INVALID_ADDRESS_CHARS_MAX: usize = 100;
 
+const ADDRESS_FIELDS: [&str; 5] = ["From", "Sender", "Reply-To", "To", "Cc"];
 const RECIPIENT_FIELDS: [&str; 3] = ["To", "Cc", "Bcc"];
 /// These replace [`RECIPIENT_FIELDS`] in a message that is sent again (RFC 5322 section 3.6.6).
 const RESENT_RECIPIENT_FIELDS: [&str; 3] = ["Resent-To", "Resent-Cc", "Resent-Bcc"];
@@ -89,7 +93,7 @@ impl<'a> InputMessage<'a> {
 
     /// Returns the message without blind copies, and with From and Date. The relay would add both,
     /// but it knows neither the user's name nor when the message was written.
-    pub fn complete(&self, author: &str, full_name: &str, unix_ms: u64) -> Vec<u8> {
+    pub fn complete(&self, author: &str, full_name: &str, host: &OwnHost, unix_ms: u64) -> Vec<u8> {
         let is_signed = |name: &str| is_field_signed(self.header, name);
         let is_missing = |name: &str| {
             let mut named = self.fields().filter(|it| it.has_name(name.as_bytes()));
@@ -97,9 +101,15 @@ impl<'a> InputMessage<'a> {
         };
         let mut hidden = HIDDEN_FIELDS.to_vec();
         hidden.retain(|name| !is_signed(name));
+        let mut rewritten = ADDRESS_FIELDS.to_vec();
+        rewritten.retain(|name| !is_signed(name));
         let mut content = Vec::with_capacity(self.header.len() + self.body.len());
         for field in self.fields().filter(|field| !has_any_name(field, &hidden)) {
-            content.extend_from_slice(field.whole);
+            if has_any_name(&field, &rewritten) {
+                host.write_field(&field, &mut content);
+            } else {
+                content.extend_from_slice(field.whole);
+            }
         }
         if is_missing("From") {
             write_from(author, full_name, &mut content);
@@ -136,33 +146,49 @@ fn write_from(address: &str, full_name: &str, out: &mut Vec<u8>) {
 }
 
 /// Builds the envelope. Each recipient appears once.
+///
+/// With `is_spooled`, an invalid recipient does not cost the others their mail. It stays in the
+/// envelope, where the relay refuses it and `mailq` shows it.
 pub fn build_envelope(
     options: &Options,
     user: &LocalUser,
+    host: &OwnHost,
     message: &InputMessage<'_>,
+    is_spooled: bool,
 ) -> Result<SpoolEnvelope, SendmailError> {
     let sender = match options.sender.as_deref().map(str::trim) {
         None => user.login.clone(),
         Some("" | "<>") => String::new(),
-        Some(text) => match &parse_addresses(text.as_bytes())?[..] {
-            [only] => only.clone(),
-            _ => return Err(SendmailError::InvalidValue('f', "one address")),
+        Some(text) => match &split_addresses(text.as_bytes())[..] {
+            [only] => parse_address(only, host)?,
+            _ => return Err(SendmailError::NotOneSender),
         },
     };
     let mut lists: Vec<&[u8]> = options.recipients.iter().map(String::as_bytes).collect();
     if options.reads_recipients {
         lists.extend(message.recipient_lists());
     }
+    let texts: Vec<Vec<u8>> = lists.into_iter().flat_map(split_addresses).collect();
+    let keeps_invalid = is_spooled && texts.iter().any(|text| parse_address(text, host).is_ok());
     let (mut recipients, mut seen) = (Vec::new(), HashSet::new());
-    for list in lists {
-        for address in parse_addresses(list)? {
-            if seen.insert(address.clone()) {
-                recipients.push(SpoolRecipient {
-                    address,
-                    notify: options.notify.map(DsnNotifyFlags::bits),
-                    orcpt: String::new(),
-                });
+    for text in texts {
+        let address = match parse_address(&text, host) {
+            Err(SendmailError::InvalidAddress(text, error)) if keeps_invalid => {
+                let text: String = text.chars().take(INVALID_ADDRESS_CHARS_MAX).collect();
+                eprintln!(
+                    "sendmail: warning: not sending to the invalid address `{text}`: {error}"
+                );
+                // The brackets keep the shortened text from being a valid address.
+                format!("<{text}>")
             }
+            parsed => parsed?,
+        };
+        if seen.insert(address.clone()) {
+            recipients.push(SpoolRecipient {
+                address,
+                notify: options.notify.map(DsnNotifyFlags::bits),
+                orcpt: String::new(),
+            });
         }
         if recipients.len() > SpoolEnvelope::RECIPIENTS_MAX {
             return Err(SendmailError::TooManyRecipients);
@@ -181,26 +207,48 @@ pub fn build_envelope(
 
 /// Returns the addresses of a list. In a list without names, spaces also separate addresses, as in
 /// `sendmail "$RECIPIENTS"`.
-fn parse_addresses(list: &[u8]) -> Result<Vec<String>, SendmailError> {
-    let texts: Vec<&[u8]> = if list.iter().any(|byte| b"<(\":".contains(byte)) {
-        address_spans(list).map(|span| &list[span.range]).collect()
+fn split_addresses(list: &[u8]) -> Vec<Vec<u8>> {
+    if list.iter().any(|byte| b"<(\":".contains(byte)) {
+        let list = add_missing_commas(list);
+        let spans = address_spans(&list);
+        spans.map(|span| list[span.range].to_vec()).collect()
     } else {
         let words = list.split(|byte| byte.is_ascii_whitespace() || b",;".contains(byte));
-        words.filter(|word| !word.is_empty()).collect()
-    };
-    let parse = |text: &[u8]| {
-        let address = String::from_utf8_lossy(text).into_owned();
-        let checked = if address.contains(char::REPLACEMENT_CHARACTER) {
-            Err(AddressError::BadLocalPart)
-        } else {
-            check_address(&address)
-        };
-        match checked {
-            Ok(()) => Ok(address),
-            Err(error) => Err(SendmailError::InvalidAddress(address, error)),
+        let words = words.filter(|word| !word.is_empty());
+        words.map(<[u8]>::to_vec).collect()
+    }
+}
+
+/// Separates the addresses in `<a> <b>` and `a@x b@y`, which would count as one entry. A needless
+/// comma is harmless, also in a quoted name or a comment.
+fn add_missing_commas(list: &[u8]) -> Vec<u8> {
+    let (mut separated, mut last) = (Vec::new(), &b""[..]);
+    for word in list.split_inclusive(u8::is_ascii_whitespace) {
+        let text = word.trim_ascii_end();
+        if !text.is_empty() {
+            // In `a@x <b@y>`, the first word is a display name.
+            let are_bare = last.contains(&b'@') && text.contains(&b'@') && text[0] != b'<';
+            if are_bare || last.ends_with(b">") {
+                separated.push(b',');
+            }
+            last = text;
         }
+        separated.extend_from_slice(word);
+    }
+    separated
+}
+
+fn parse_address(text: &[u8], host: &OwnHost) -> Result<String, SendmailError> {
+    let address = String::from_utf8_lossy(host.strip(text)).into_owned();
+    let checked = if address.contains(char::REPLACEMENT_CHARACTER) {
+        Err(AddressError::BadLocalPart)
+    } else {
+        check_address(&address)
     };
-    texts.into_iter().map(parse).collect()
+    match checked {
+        Ok(()) => Ok(address),
+        Err(error) => Err(SendmailError::InvalidAddress(address, error)),
+    }
 }
 
 /// Checks an address, which need not have a domain.
@@ -219,13 +267,18 @@ mod tests {
 
     const DATE: &str = "Date: Thu, 01 Jan 1970 00:00:00 +0000\r\n";
 
+    fn host() -> OwnHost {
+        OwnHost::new("web1.x.example")
+    }
+
     fn read(input: &str, ignores_dot: bool) -> String {
         String::from_utf8(read_message(input.as_bytes(), ignores_dot).unwrap()).unwrap()
     }
 
     fn complete(input: &str, full_name: &str) -> String {
         let content = read(input, true);
-        let completed = InputMessage::new(content.as_bytes()).complete("ann", full_name, 0);
+        let completed =
+            InputMessage::new(content.as_bytes()).complete("ann", full_name, &host(), 0);
         let date = message::time::format_rfc5322_date(0);
         let text = String::from_utf8(completed).unwrap();
         text.replace(&format!("Date: {date}\r\n"), DATE)
@@ -238,7 +291,8 @@ mod tests {
             full_name: String::new(),
         };
         let content = read(input, true);
-        let built = build_envelope(&options, &user, &InputMessage::new(content.as_bytes()))?;
+        let message = InputMessage::new(content.as_bytes());
+        let built = build_envelope(&options, &user, &host(), &message, true)?;
         let recipients: Vec<&str> = built.recipients.iter().map(|it| &*it.address).collect();
         Ok(format!("{} > {}", built.sender, recipients.join(" ")))
     }
@@ -299,12 +353,48 @@ mod tests {
     }
 
     #[test]
+    fn a_missing_comma_loses_no_recipient() {
+        for (list, expected) in [
+            ("<a@x> <b@x>", "a@x b@x"),
+            ("A <a@x>\n B <b@x> c@x", "a@x b@x c@x"),
+            ("a@x b@x  c@x, D <d@x>", "a@x b@x c@x d@x"),
+            ("name@x <a@x>, \"<n> n@x n@y\" <b@x> (c@x d@x)", "a@x b@x"),
+        ] {
+            let found = envelope(&["-t"], &format!("To: {list}\n")).unwrap();
+            assert_eq!(found, format!("ann > {expected}"), "{list}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_recipient_stays_invalid_beside_the_valid_ones() {
+        let (long, shortened) = ("x".repeat(2000), format!("<{}>", "x".repeat(100)));
+        let found = envelope(&["b@", "a", &long], "").unwrap();
+        assert_eq!(found, format!("ann > <b@> a {shortened}"));
+        assert!(check_address(&shortened).is_err());
+    }
+
+    #[test]
+    fn the_private_names_of_this_machine_are_removed_unless_they_are_signed() {
+        let arguments = [
+            "-fann@WEB1",
+            "a@localhost b@web1.localdomain c@web1.x.example d@web2",
+        ];
+        let expected = "ann > a b c@web1.x.example d@web2";
+        assert_eq!(envelope(&arguments, "").unwrap(), expected);
+
+        let kept = "DKIM-Signature: h=cc\r\nCc: c@web1\r\nSubject: s@web1\r\n";
+        let given = format!("{kept}From: ann@web1 <ann@web1>\nTo: a@localhost (A),\n b@web2\n");
+        let fields = "From: ann@web1 <ann>\r\nTo: a (A),\r\n b@web2\r\n";
+        assert_eq!(complete(&given, ""), format!("{kept}{fields}{DATE}\r\n"));
+    }
+
+    #[test]
     fn bad_addresses_are_refused() {
         let many: Vec<String> = (0..=10_000).map(|n| format!("u{n}")).collect();
         for (arguments, code) in [
             (&["-t"][..], 64),
             (&["-f", "a b", "c"], 64),
-            (&["a", "b@"], 65),
+            (&["a@", "b@"], 65),
             (&["<a\r\nRCPT TO:b>"], 65),
             (&[&many.join(",")], 65),
         ] {

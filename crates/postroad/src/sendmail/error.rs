@@ -25,8 +25,8 @@ pub enum SendmailError {
     UnsupportedOption(String, &'static str),
     #[error("the option -{0} needs a value")]
     MissingValue(char),
-    #[error("invalid value for -{0}; expected {1}")]
-    InvalidValue(char, &'static str),
+    #[error("invalid value for -f; expected one address")]
+    NotOneSender,
     #[error("unexpected argument `{0}`; this mode takes no recipients")]
     UnexpectedArgument(String),
     #[error("no recipients; name them on the command line, or use -t and a To field")]
@@ -71,7 +71,7 @@ impl SendmailError {
             UnknownOption(_)
             | UnsupportedOption(..)
             | MissingValue(_)
-            | InvalidValue(..)
+            | NotOneSender
             | UnexpectedArgument(_)
             | NoRecipients => EX_USAGE,
             InvalidAddress(..) | TooManyRecipients | TooLarge => EX_DATAERR,

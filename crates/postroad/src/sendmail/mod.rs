@@ -17,6 +17,7 @@ mod error;
 mod mailq;
 mod newaliases;
 mod options;
+mod own_host;
 mod smtp_input;
 mod smtp_output;
 mod user;
@@ -24,10 +25,11 @@ mod user;
 use crate::failure::Failure;
 use crate::settings;
 use crate::spool::{Spool, SpoolEnvelope};
-use crate::{admin, out};
+use crate::{admin, out, role};
 use compose::InputMessage;
 use error::SendmailError;
 use options::{Mode, Options};
+use own_host::OwnHost;
 use user::LocalUser;
 
 /// The directories of the Debian packages.
@@ -109,13 +111,14 @@ fn send(spool: Option<&Spool>, options: &Options) -> Result<(), SendmailError> {
     }
     let content = compose::read_message(io::stdin().lock(), options.ignores_dot)?;
     let (message, user) = (InputMessage::new(&content), LocalUser::current());
-    let envelope = compose::build_envelope(options, &user, &message)?;
+    let host = OwnHost::new(&role::machine_host_name());
+    let envelope = compose::build_envelope(options, &user, &host, &message, spool.is_some())?;
     let author = match envelope.sender.as_str() {
         "" => &user.login,
         sender => sender,
     };
     let full_name = options.full_name.as_ref().unwrap_or(&user.full_name);
-    let content = message.complete(author, full_name, util::clock::unix_ms());
+    let content = message.complete(author, full_name, &host, util::clock::unix_ms());
     let id = hand_over(spool, &envelope, &content)?;
     match spool {
         _ if !options.is_verbose => {}

@@ -34,8 +34,8 @@ pub async fn run(dir: &Path) -> Result<(), SendmailError> {
         );
         return Ok(());
     }
-    let nodes = socket::wait_for_nodes(dir, RELAY_TIMEOUT).await;
-    let state = match nodes.map_err(|error| SendmailError::Unavailable(Failure::failed(error)))? {
+    let nodes = socket::wait_for_aliases(dir, RELAY_TIMEOUT).await;
+    let state = match nodes.map_err(|error| SendmailError::Config(Failure::failed(error)))? {
         0 => "valid; no running relay reads this configuration",
         _ => "valid, and the running relay has read it",
     };

@@ -7,9 +7,9 @@ use super::error::SendmailError;
 
 /// Options that have a value and no effect here: other mail servers' settings, the body type
 /// (which is detected), the hop count and log settings.
-const IGNORED_WITH_VALUE: &str = "ABCLOXdehp";
+const IGNORED_WITH_VALUE: &str = "ABCLOXehp";
 /// Options without a value and without an effect here.
-const IGNORED_FLAGS: &str = "GUmn";
+const IGNORED_FLAGS: &str = "GUcmnx";
 const OPTIONS_WITH_VALUE: &str = "FNRVbfor";
 
 /// What the command does.
@@ -85,6 +85,8 @@ impl Options {
                 'q' if rest.is_empty() || rest == "v" => self.mode = Mode::Flush,
                 // The interval between queue runs of a daemon.
                 'q' if rest.starts_with(|c: char| c.is_ascii_digit()) => break,
+                // The debug level is optional, so the next argument is not its value.
+                'd' => break,
                 'q' => return Err(unsupported("-q", rest, "use `postroad queue retry`")),
                 _ if IGNORED_FLAGS.contains(letter) => {}
                 _ if OPTIONS_WITH_VALUE.contains(letter) || IGNORED_WITH_VALUE.contains(letter) => {
@@ -99,7 +101,10 @@ impl Options {
     }
 
     fn apply(&mut self, letter: char, value: String) -> Result<(), SendmailError> {
-        let invalid = |expected| SendmailError::InvalidValue(letter, expected);
+        // As in Postfix, a wrong wish about notifications does not stop the message.
+        let warn = |expected: &str| {
+            eprintln!("sendmail: warning: ignoring -{letter} `{value}`; expected {expected}");
+        };
         match letter {
             'f' | 'r' => self.sender = Some(value),
             'F' => self.full_name = Some(value),
@@ -109,24 +114,19 @@ impl Options {
                 self.ignores_dot |= matches!(&*setting, "ignoredots" | "ignoredots=true");
             }
             'b' => self.mode = parse_mode(&value)?,
-            'N' => {
-                let notify = DsnNotifyFlags::parse(&value.replace(' ', ""));
-                let expected = "never, or a list of success, failure and delay";
-                self.notify = Some(notify.ok_or(invalid(expected))?);
-            }
-            'R' => {
-                self.returns_body = Some(match &*value.to_ascii_lowercase() {
-                    "full" => true,
-                    "hdrs" => false,
-                    _ => return Err(invalid("full or hdrs")),
-                });
-            }
-            'V' => {
-                self.envid = encode_xtext(&value);
-                if !MessageDsnParams::is_valid_envid(&self.envid) {
-                    return Err(invalid("an ID of 1 to 100 characters"));
-                }
-            }
+            'N' => match DsnNotifyFlags::parse(&value.replace(' ', "")) {
+                None => warn("never, or a list of success, failure and delay"),
+                notify => self.notify = notify,
+            },
+            'R' => match &*value.to_ascii_lowercase() {
+                "full" => self.returns_body = Some(true),
+                "hdrs" => self.returns_body = Some(false),
+                _ => warn("full or hdrs"),
+            },
+            'V' => match encode_xtext(&value) {
+                envid if MessageDsnParams::is_valid_envid(&envid) => self.envid = envid,
+                _ => warn("an ID of 1 to 100 characters"),
+            },
             // Postfix's option for VERP. Ignoring it would hide which recipient a bounce is about.
             'X' if value.starts_with('V') && value.len() <= 3 => {
                 return Err(unsupported("-X", &value, "send one message per recipient"));
@@ -204,14 +204,21 @@ mod tests {
     }
 
     #[test]
+    fn ignored_options_and_wrong_dsn_values_change_nothing() {
+        let long_id = format!("-V{}", "x".repeat(101));
+        for option in ["-c", "-x", "-d", "-d0.1", "-N often", "-R all", &long_id] {
+            let options = parse(&format!("{option} ann bob")).unwrap();
+            assert_eq!(options, parse("ann bob").unwrap(), "{option}");
+        }
+    }
+
+    #[test]
     fn a_wrong_command_line_is_a_usage_error_that_names_the_option() {
         for (line, named) in [
             ("-z ann", "-z"),
             ("-é", "-é"),
             ("--to=ann", "--to=ann"),
             ("ann -f", "-f"),
-            ("-N sometimes ann", "-N"),
-            ("-R all ann", "-R"),
             ("-bd", "postroad up"),
             ("-bv ann", "postroad check"),
             ("-qRexample.com", "postroad queue retry"),

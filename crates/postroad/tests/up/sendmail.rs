@@ -176,6 +176,22 @@ fn refused_mail_is_kept_until_the_configuration_accepts_it() {
 }
 
 #[test]
+fn local_addresses_get_the_default_domain_and_an_invalid_one_stops_only_itself() {
+    let machine = Machine::new();
+    let _relay = machine.env.start_relay(&[]);
+    let text = "From: Ann <ann@localhost>\nTo: bob@localhost\nCc: carol@@example.com\n";
+    machine.succeed("sendmail -t -f ann@localhost", text);
+    let message = machine.next_message();
+    let fields = "\r\nFrom: Ann <ann@example.com>\r\nTo: bob@example.com\r\n";
+    assert!(message.contains(fields), "{message}");
+    let listed = machine.wait_for_mailq(|listed| !listed.contains("bob"));
+    assert!(
+        listed.contains("\n(5") && listed.contains("carol@@"),
+        "{listed}"
+    );
+}
+
+#[test]
 fn files_that_sendmail_did_not_write_are_never_sent() {
     let machine = Machine::new();
     machine.succeed("sendmail -f ann bob", "Subject: linked\n");
@@ -213,6 +229,7 @@ fn without_a_spool_directory_the_exit_code_tells_the_outcome() {
 
     let _relay = machine.env.start_relay(&[]);
     assert_eq!(code(&machine, "sendmail bob nobody"), Some(67));
+    assert_eq!(code(&machine, "sendmail bob b@"), Some(65));
     machine.succeed("sendmail -i -f ann -F Zoë -N never bob", ".\n..é\n");
     let message = machine.next_message();
     assert!(message.contains("From: =?utf-8?q?Zo=C3=AB?= <ann@example.com>\r\n"));
