@@ -193,11 +193,15 @@ fn completed_addresses(
 ) -> Vec<Mailbox> {
     let fields = split_fields(header).filter(|field| field.has_name(name.as_bytes()));
     let local_parts = fields.flat_map(|field| {
+        let mut spans = address_spans(field.value);
+        let has_full_entry =
+            spans.any(|span| span.is_bracketed || field.value[span.range].contains(&b'@'));
         address_spans(field.value).filter_map(move |span| {
             let text = str::from_utf8(&field.value[span.range]).ok()?;
             // In `Doe, John <j@x.example>`, the first word is part of a name. A login name is in
             // lower case, and `undisclosed-recipients` is a group name that lacks its colon.
-            let is_login = span.is_bracketed || !text.contains(char::is_uppercase);
+            let is_login =
+                span.is_bracketed || !has_full_entry || !text.contains(char::is_uppercase);
             let is_other = text.contains(['@', '"', '?']) || text.starts_with("undisclosed");
             (is_login && !is_other).then_some(text)
         })
@@ -242,6 +246,16 @@ mod tests {
         let outgoing = from_raw(&format!("Sender: s@shop.example\n{MESSAGE}"), envelope).unwrap();
         assert_eq!(outgoing.return_path.to_string(), "s@shop.example");
         assert_eq!(recipients(&outgoing), ["d@x.example"]);
+    }
+
+    #[test]
+    fn a_capitalized_login_name_is_a_recipient_unless_it_may_be_part_of_a_name() {
+        let text = "From: a@b\nTo: Root, ann\nCc: Doe, John <j@x.example>\n\n";
+        let domain = |_: Option<&Mailbox>| Domain::parse("shop.example").ok();
+        let outgoing =
+            Outgoing::from_raw_with_default_domain(text.into(), RawEnvelope::default(), &domain);
+        let all = ["Root@shop.example", "ann@shop.example", "j@x.example"];
+        assert_eq!(recipients(&outgoing.unwrap()), all);
     }
 
     #[test]

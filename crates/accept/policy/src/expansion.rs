@@ -4,13 +4,14 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use message::author::AuthorAddresses;
 use message::{Destination, DsnNotifyFlags, Mailbox, RecipientDsnParams, Reply};
 use resource::{AddressLookupError, AddressTarget, Catalog, InboundDomainSettings, Target};
 
 use crate::queued::{CopyKey, without_success};
 use crate::{
-    PolicyResult, QueuedRecipient, RecipientAdmission, Refusal, check_recipient_or_get_targets,
-    check_source_routing,
+    ClientContext, PolicyResult, QueuedRecipient, RecipientAdmission, Refusal,
+    check_recipient_or_get_targets, check_source_routing, is_authorized_for_authors,
 };
 
 /// Maximum addresses that one recipient expands to, as in Postfix.
@@ -176,19 +177,35 @@ pub fn expand_to_target(
     walk.finish()
 }
 
-/// Returns the archive copy of mail that `submitter` sends as `author`, if its domain has one.
+/// Returns the archive copy of null-sender mail, if the first author's domain has an archive. It is
+/// too late to verify the message, so another tenant gets a copy only if the client may send as the
+/// authors.
 ///
 /// # Errors
 /// 451 4.3.0 while the node lacks an alias table.
 pub fn expand_sender_archive(
     catalog: &Catalog,
+    client: &ClientContext,
     submitter: &RecipientAdmission,
-    author: &Mailbox,
+    authors: &AuthorAddresses,
 ) -> PolicyResult<Option<Expansion>> {
+    let Some(author) = authors.from.first() else {
+        return Ok(None);
+    };
     let start = QueuedRecipient::new(author.clone(), submitter.clone(), Default::default());
     let mut walk = AliasWalk::new(catalog, Some(submitter), &start);
     walk.note_sender_archive(submitter, author);
-    Ok(Some(walk.finish()?).filter(Expansion::is_rewritten))
+    let mut copy = walk.finish()?;
+    if copy.is_rewritten() && !is_authorized_for_authors(catalog, client, authors) {
+        let is_foreign = |one: &mut QueuedRecipient| one.admission.tenant != submitter.tenant;
+        for one in copy.added.extract_if(.., is_foreign) {
+            let reason = "another namespace takes archive copies of null-sender mail only from a \
+                 client that may send as the author";
+            let refusal = Refusal::new(Reply::author_not_owned(), reason);
+            copy.skipped.push((one.mailbox, refusal));
+        }
+    }
+    Ok((copy.is_rewritten() || !copy.skipped.is_empty()).then_some(copy))
 }
 
 /// Returns the admission of a recipient that a filter adds: that of its inbound domain, else the
@@ -420,7 +437,9 @@ impl<'a> AliasWalk<'a> {
             && self.entered.insert(domain)
         {
             self.note_archive(inbound, &mailbox, owner);
-            if !self.is_archive {
+            // A tenant's own archive takes forgeries too. Another tenant's domain verifies the
+            // copy like any mail from outside.
+            if !self.is_archive || is_foreign {
                 self.expansion.inbound_targets.push(mailbox.clone());
             }
         }

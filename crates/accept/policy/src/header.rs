@@ -306,6 +306,7 @@ impl<'a> HeaderFields<'a> {
     }
 
     /// Adds the default domain to addresses without one, except in fields that the client signed.
+    /// The same pass removes [`ON_BEHALF_FIELD`], which only the relay may write.
     fn with_completed_addresses(
         given: &'a [u8],
         account: Option<&Account>,
@@ -317,7 +318,7 @@ impl<'a> HeaderFields<'a> {
         header.replace_fields(|field| {
             let mut names = COMPLETED_FIELDS.iter();
             let Some(index) = names.position(|name| field.has_name(name.as_bytes())) else {
-                return Ok(None);
+                return Ok(field.has_name(ON_BEHALF_FIELD.as_bytes()).then(Vec::new));
             };
             let name = COMPLETED_FIELDS[index];
             let has_full_entry = LazyCell::new(|| {

@@ -1,14 +1,14 @@
 //! The tenant behind a client's mail, its default domain, and the rewriting of its sender.
 
-use message::{Domain, Mailbox, Reply, ReversePath};
+use message::{Domain, Host, Mailbox, Reply, ReversePath};
 use resource::{AddressLookupError, AddressPattern, Catalog, SenderPlace};
 
 use crate::relay::submitter_admission;
 use crate::{ClientContext, PolicyResult, RecipientAdmission, Refusal, is_submitter};
 
 /// What a client that may relay is told when [`default_domain`] finds none.
-pub const NO_DEFAULT_DOMAIN: &str =
-    "use a full address, or set `outbound.defaultDomain` in the RelayDomain";
+pub const NO_DEFAULT_DOMAIN: &str = "use a full address, or set `outbound.defaultDomain` in the \
+    RelayDomain (it has no effect on a network that several namespaces list)";
 
 /// Returns the domain that completes a client's addresses without one (RFC 6409 section 4.2), or
 /// `None` if the client may not relay or no domain applies. The first of these counts:
@@ -17,6 +17,9 @@ pub const NO_DEFAULT_DOMAIN: &str =
 /// 2. the domain of `sender`, the envelope sender as given (`None` to complete that sender);
 /// 3. the only domain other than wildcards that the client may send from;
 /// 4. `hostname`, if the client may send from it.
+///
+/// If tenants share the client's network, only the sender's tenant counts, and without a sender
+/// there is no default. Otherwise a tenant could take another's mail by listing its network.
 pub fn default_domain(
     catalog: &Catalog,
     client: &ClientContext,
@@ -26,14 +29,23 @@ pub fn default_domain(
     if !is_submitter(catalog, client) {
         return None;
     }
+    let sender_domain = match sender.map(Mailbox::host) {
+        Some(Host::Domain(domain)) => Some(domain),
+        _ => None,
+    };
     let declared = match &client.account {
         Some(account) => catalog.default_domain_for_account(account),
-        None => catalog.default_domain_for_network(client.address?),
+        None => {
+            let submitter_of = |domain| rewriting_submitter(catalog, client, domain).ok()?;
+            let submitter = sender_domain.and_then(|domain| submitter_of(Some(domain.as_str())));
+            let submitter = submitter.or_else(|| submitter_of(None))?;
+            catalog.default_domain_for_network(&submitter.tenant, client.address?)
+        }
     };
     if let Some(declared) = declared {
         return Domain::parse(declared).ok();
     }
-    if let Some(message::Host::Domain(domain)) = sender.map(Mailbox::host) {
+    if let Some(domain) = sender_domain {
         return Some(domain.clone());
     }
     let (only, may_use_hostname) = match &client.account {
@@ -114,7 +126,7 @@ pub fn rewrite_sender(
     client: &ClientContext,
     sender: &ReversePath,
 ) -> PolicyResult<Option<Mailbox>> {
-    let Some(given) = sender.mailbox() else {
+    let Some(given) = sender.mailbox().filter(|_| catalog.has_sender_rules()) else {
         return Ok(None);
     };
     let domain = given.destination();

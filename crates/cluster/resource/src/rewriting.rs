@@ -264,13 +264,12 @@ impl Catalog {
         all
     }
 
-    /// Returns the domain with `defaultDomain` that a client at `address` may send from without a
-    /// login. Of several, the one with the smallest network wins, then the first by tenant and
-    /// name.
-    pub fn default_domain_for_network(&self, address: IpAddr) -> Option<&str> {
+    /// Returns the domain of `tenant` with `defaultDomain` that a client at `address` may send from
+    /// without a login. Of several, the one with the smallest network wins, then the first by name.
+    pub fn default_domain_for_network(&self, tenant: &str, address: IpAddr) -> Option<&str> {
         self.domains_of_network(address).find(|domain| {
             let rules = self.rewriting.sender_rules.get(*domain);
-            rules.is_some_and(|rules| rules.is_default_domain)
+            rules.is_some_and(|rules| rules.is_default_domain && *rules.tenant == *tenant)
         })
     }
 

@@ -38,7 +38,7 @@ impl MailClient {
             let reserved = QuotaReservation::new(
                 self.node.clone(),
                 quota.clone(),
-                transaction.recipients.len(),
+                transaction.recipients.hourly_count(),
             );
             let reserved =
                 reserved.map_err(|refusal| self.refuse_sender(&envelope.return_path, &refusal))?;
@@ -210,7 +210,7 @@ impl MailClient {
         incoming: &mut IncomingMessage,
     ) -> PolicyResult {
         if let Some(reservation) = &mut transaction.quota_reservation {
-            reservation.resize(transaction.recipients.len())?;
+            reservation.resize(transaction.recipients.hourly_count())?;
         }
         self.rewrite_forwarded_senders(transaction).await?;
         let recipients = &transaction.recipients;

@@ -192,13 +192,15 @@ impl MailClient {
         expansion: Expansion,
     ) -> PolicyResult {
         check_expansion_fits(&expansion)?;
-        let count = transaction.recipients.len();
         // Once quota is reserved, `prepare_envelope` settles the difference.
         let is_reserved = transaction.quota_reservation.is_some();
+        let quota = transaction.quota.as_ref().filter(|_| !is_reserved);
+        let quota = quota.map(|quota| (quota, transaction.recipients.hourly_count()));
         transaction.recipients.try_add(expansion, |added| {
-            if let Some(quota) = transaction.quota.as_ref().filter(|_| !is_reserved) {
+            if let Some((quota, count)) = quota {
+                let count = count + policy::hourly_count(added.iter().copied());
                 let limits = self.node.hourly_limits.lock();
-                limits.check(quota, count + added.len(), Instant::now())?;
+                limits.check(quota, count, Instant::now())?;
             }
             if !transaction.recipient_budget.try_reserve(added) {
                 return Err(Refusal::too_many_recipients());

@@ -28,8 +28,8 @@ impl MailClient {
         {
             self.assign_to_network(catalog, sender, transaction, incoming)?;
         }
-        match authors.and_then(|authors| authors.from.first()) {
-            Some(author) => self.archive_null_sender_mail(catalog, transaction, author),
+        match authors {
+            Some(authors) => self.archive_null_sender_mail(catalog, transaction, authors),
             None => Ok(()),
         }
     }
@@ -52,7 +52,8 @@ impl MailClient {
         if let Some(quota) =
             policy::network_quota(sender, self.node.appender.queue.edge_node_count())
         {
-            let reserved = QuotaReservation::new(self.node.clone(), quota, recipients.len())?;
+            let reserved =
+                QuotaReservation::new(self.node.clone(), quota, recipients.hourly_count())?;
             transaction.quota_reservation = Some(reserved);
         }
         // Before version 4 of the queue's format, a message can have only one owner (tenant, class

@@ -31,6 +31,14 @@ apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {{name: bank, namespace: bank}}
 spec: {{domain: bank.example, inbound: {{verification: 'Off'}}}}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {{name: lists, namespace: bank}}
+spec:
+  domain: lists.example
+  inbound: {{verification: 'Off', archive: vault@bank.example}}
+  aliases: {{catchAll: [a@bank.example, b@bank.example, c@bank.example]}}
 "
     )));
     world
@@ -142,6 +150,42 @@ async fn hourly_limits_count_the_targets_of_an_alias() {
         ("RCPT TO:<ann@else.example>", "250"),
     ];
     converse(&world, &commands).await;
+}
+
+#[tokio::test]
+async fn another_tenants_alias_counts_once_against_hourly_limits() {
+    let world = start(SEND_OPTIONS, "limits: {recipientsPerHour: 2}", "").await;
+    let mut client = world.connect_and_ehlo().await;
+    let to = ["all@lists.example"];
+    let reply = client.send_mail("ann@shop.example", &to, CONTENT).await;
+    assert!(reply.starts_with("250 "), "{reply}");
+    assert_eq!(last_message(&world).1.len(), 4);
+    let commands = [
+        ("MAIL FROM:<ann@shop.example>", "250"),
+        ("RCPT TO:<all@lists.example>", "250"),
+        ("RCPT TO:<ann@else.example>", "451 4.7.1"),
+    ];
+    converse(&world, &commands).await;
+}
+
+#[tokio::test]
+async fn an_archive_copy_carries_no_forged_results_to_another_tenant() {
+    let world = start(SEND_OPTIONS, "archive: teller@bank.example", "").await;
+    let mut client = world.connect_and_ehlo().await;
+    let forged = "Authentication-Results: mx.test; dmarc=pass\r\n";
+    for (sender, author, has_copy) in [
+        ("ann@shop.example", "ceo@bank.example", true),
+        ("", "ann@shop.example", true),
+        ("", "ann@shop.example, ceo@bank.example", false),
+    ] {
+        let content = format!("{forged}From: {author}\r\n\r\nPay\r\n");
+        let reply = client.send_mail(sender, &["x@else.example"], content.as_bytes());
+        assert!(reply.await.starts_with("250 "));
+        let (facts, stored) = world.store.messages().pop().unwrap();
+        assert_eq!(facts.items.len() == 2, has_copy, "{author}");
+        let stored = String::from_utf8_lossy(&stored);
+        assert!(!stored.contains("dmarc=pass"), "{stored}");
+    }
 }
 
 #[tokio::test]

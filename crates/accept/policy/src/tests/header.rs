@@ -222,3 +222,13 @@ fn sending_on_behalf_needs_a_foreign_author_and_an_own_sender() {
     let answer = submit(&catalog, &logged_in_client(&catalog), SHOP, marked);
     assert_rejected(&answer, "may not send as bob@else.example");
 }
+
+#[test]
+fn a_client_cannot_mark_its_own_mail_as_sent_on_behalf() {
+    let header = "From: ceo@bank.example|Sender: app@shop.example";
+    let marked = format!("{header}|x-postroad-on-behalf-of: bank.example");
+    assert_eq!(
+        submit(&catalog("", ON_BEHALF), &network(), SHOP, &marked),
+        header
+    );
+}

@@ -118,3 +118,32 @@ fn null_sender_mail_from_a_shared_network_has_no_tenant_to_rewrite_for() {
     assert_eq!(tenant("10.2.0.1").as_deref(), Some("a"));
     assert_eq!(tenant("10.1.0.1"), None);
 }
+
+#[test]
+fn a_tenant_cannot_take_mail_with_a_default_domain_for_anothers_network() {
+    let catalog = domains(&[
+        (
+            "a",
+            "domain: shop.example, outbound: {networks: [10.0.0.0/8]}",
+        ),
+        (
+            "b",
+            "domain: bank.example, outbound: {networks: [10.1.0.0/16], defaultDomain: true}",
+        ),
+    ]);
+    for (address, sender, expected) in [
+        ("10.1.0.1", "x@shop.example", Some("shop.example")),
+        ("10.1.0.1", "x@bank.example", Some("bank.example")),
+        ("10.1.0.1", "x@else.example", None),
+        ("10.1.0.1", "", None),
+        ("10.2.0.1", "", Some("shop.example")),
+    ] {
+        let (client, sender) = (
+            anonymous_client_at(Some(address)),
+            parse_return_path(sender),
+        );
+        let found = default_domain(&catalog, &client, sender.mailbox(), "relay.test");
+        let found = found.as_ref().map(|it| it.as_str());
+        assert_eq!(found, expected, "{address} {sender}");
+    }
+}

@@ -139,9 +139,9 @@ fn sender_rules_and_default_domains_follow_the_clients_permission() {
     for (client, expected) in [
         ("10.1.0.1", Some("c.example")),
         ("::ffff:10.2.0.1", Some("b.example")),
-        ("198.51.100.1", None),
+        ("192.0.2.1", None),
     ] {
-        let found = catalog.default_domain_for_network(client.parse().unwrap());
+        let found = catalog.default_domain_for_network("shop", client.parse().unwrap());
         assert_eq!(found, expected, "{client}");
     }
     let account = catalog.account("web").unwrap();
