@@ -118,8 +118,22 @@ fn print_report(dir: &Path, import: &Import) {
     let dir = shell_quote(&dir.to_string_lossy());
     let flags = import.listen_flags.iter().map(|flag| shell_quote(flag));
     println!("  postroad check -f {dir}");
+    let flags: String = flags.map(|flag| format!(" {flag}")).collect();
+    println!("  postroad up -f {dir}{flags}");
+    if import.listen_flags.is_empty() {
+        return;
+    }
     println!(
-        "  postroad up -f {dir} {}",
-        flags.collect::<Vec<_>>().join(" ")
+        "\nFor the service, copy the files to /etc/postroad, and set in /etc/default/postroad:\n"
     );
+    for (flag, variable) in [
+        ("--listen", "POSTROAD_LISTEN"),
+        ("--listen-tls", "POSTROAD_LISTEN_TLS"),
+    ] {
+        let pairs = import.listen_flags.chunks(2).filter(|pair| pair[0] == flag);
+        let addresses: Vec<&str> = pairs.map(|pair| &*pair[1]).collect();
+        if !addresses.is_empty() {
+            println!("  {variable}={}", addresses.join(","));
+        }
+    }
 }

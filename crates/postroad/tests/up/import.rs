@@ -28,6 +28,8 @@ fn the_result_is_private_and_valid_and_is_never_overwritten() {
     assert!(output.status.success(), "{output:?}");
     let report = String::from_utf8(output.stdout).unwrap();
     assert!(report.contains("  relayhost: "), "{report}");
+    let variable = "  POSTROAD_LISTEN=0.0.0.0:25,[::]:25\n";
+    assert!(report.contains(variable), "{report}");
     assert!(!report.contains("s3cr3t"), "{report}");
     let dir = env.dir.path().join("new");
     let password = dir.join("secrets/login-1/password");

@@ -277,7 +277,7 @@ fn transports_become_targets_and_smart_hosts() {
         ("/t:4", NotCarried),
         ("/t:5", Restriction),
         ("/t:6", NotCarried),
-        ("/t:7", NotCarried),
+        ("/t:7", Restriction),
     ]);
 }
 
@@ -498,7 +498,17 @@ fn a_restriction_that_is_not_carried_over_comes_first() {
         "smtpd_client_restrictions = reject_rbl_client list.example",
         "relay_recipient_maps = ldap:/etc/postfix/users.cf\nrelay_domains = a.example",
         "smtpd_client_restrictions = inline:{10.1=HOLD}",
+        "smtpd_client_restrictions = inline:{printer.example=DUNNO, 10=OK}, reject",
         "mynetworks = !printer 10.0.0.0/8",
+        "default_transport = local:",
+        "default_transport = to_file",
+        "relayhost = [a.example]:nonsense",
+        "transport_maps = inline:{a.example=local:}",
+        "transport_maps = inline:{a.x=:[a.x], b.x=:[b.x], c.x=:[c.x], d.x=:[d.x], e.x=:[e.x]}",
+        "smtp_tls_security_level = dane\nsmtp_dns_support_level = dnssec\nrelayhost = [a.example]",
+        "smtp_tls_policy_maps = inline:{a.example=dane}\nsmtp_dns_support_level = dnssec",
+        "smtp_tls_mandatory_protocols = >=TLSv1.3",
+        "smtpd_tls_protocols = TLSv1.3",
         "content_filter = amavis:[127.0.0.1]:10024",
         "body_checks = regexp:/missing",
         "header_checks = regexp:/missing",
@@ -518,9 +528,51 @@ fn a_restriction_that_is_not_carried_over_comes_first() {
         "smtpd_helo_restrictions = permit_mynetworks, reject_invalid_helo_hostname",
         "smtpd_sender_restrictions = warn_if_reject reject_unknown_sender_domain",
         "content_filter =\nsmtpd_client_message_rate_limit = 0",
+        "smtp_tls_security_level = dane\nsmtp_dns_support_level = dnssec",
+        "smtp_tls_protocols = TLSv1.2:TLSv1.3",
     ] {
         run(settings, &[]).assert_no_restriction();
     }
+}
+
+#[test]
+fn a_lost_permission_is_reported() {
+    let partner = "relay_domains = a.example\n\
+                   smtpd_client_restrictions = permit_mynetworks inline:{192.0.2.1=OK}";
+    run(&format!("{partner} reject"), &[]).assert_outcomes(&[("relay_domains", NotCarried)]);
+    run(&format!("{partner} reject_rbl_client z.example"), &[])
+        .assert_outcomes(&[("smtpd_client_restrictions", Differs)]);
+    // Postfix's sendmail does not depend on mynetworks.
+    run("mynetworks = 10.0.0.0/8", &[]).assert_outcomes(&[("mynetworks", NotCarried)]);
+    run("smtp_tls_CApath = /ca", &[]).assert_outcomes(&[("smtp_tls_CApath", NotCarried)]);
+}
+
+#[test]
+fn the_sasl_options_decide_what_a_password_line_means() {
+    let settings = "relayhost = [a.example]\nsmtp_sasl_auth_enable = yes\n\
+                    smtp_sasl_password_maps = inline:{[a.example]=a:b|c}\n";
+    let with = |option: &str| run(&format!("{settings}smtp_sasl_{option}"), &[]);
+    let result = with("password_result_delimiter = |");
+    assert_eq!(result.file("secrets/login-1/username"), "a:b");
+    with("mechanism_filter = xoauth2").assert_outcomes(&[("inline:1", NotCarried)]);
+}
+
+#[test]
+fn listeners_are_no_wider_than_in_master_cf() {
+    let with = |master: &str| run("", &[("master.cf", master)]);
+    let null_client = with("#smtp inet n - y - - smtpd\npickup unix n - y 60 1 pickup\n");
+    assert_eq!(null_client.listen_flags, [""; 0]);
+    let screened = with(
+        "10.0.0.1:26 inet n - y - 1 postscreen\n\
+         smtpd pass - - y - - smtpd -o mynetworks=10.0.0.2\n",
+    );
+    assert_eq!(screened.listen_flags, ["--listen", "10.0.0.1:26"]);
+    screened.assert_outcomes(&[("mynetworks", Restriction)]);
+    let shared_port = with(
+        "10.0.0.1:25 inet n - y - - smtpd\n\
+         10.0.0.2:25 inet n - y - - smtpd -o smtpd_tls_security_level=encrypt\n",
+    );
+    shared_port.assert_outcomes(&[("service 10.0.0.2:25", Restriction)]);
 }
 
 #[test]

@@ -76,6 +76,7 @@ const DEFAULTS: &[(&str, &str)] = &[
     ),
     ("smtp_fallback_relay", "$fallback_relay"),
     ("smtp_helo_name", "$myhostname"),
+    ("smtp_sasl_password_result_delimiter", ":"),
     ("smtp_tcp_port", "smtp"),
     (
         "smtpd_relay_restrictions",

@@ -1,5 +1,6 @@
 //! Who may send: listeners, permitted networks, and the restrictions that remain.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
@@ -26,15 +27,11 @@ pub(super) struct Clients {
 
 impl Clients {
     pub fn read(postfix: &Postfix<'_>, output: &mut Output) -> Clients {
-        let is_listener = |one: &&Service| one.is_inet && one.command == "smtpd";
+        let is_listener =
+            |one: &&Service| one.is_inet && ["smtpd", "postscreen"].contains(&&*one.command);
         let services: Vec<&Service> = postfix.services().iter().filter(is_listener).collect();
-        // Postscreen hands its clients to an smtpd that is not a listener itself.
-        let is_screened = postfix
-            .services()
-            .iter()
-            .any(|one| one.command == "postscreen");
         let first = services.iter().find(|one| port_of(one) == Some(SMTP_PORT));
-        let first = first.or(services.first()).filter(|_| !is_screened).copied();
+        let first = first.or(services.first()).copied();
         let mut access = Access::read(postfix, first);
         limit_networks(postfix, &mut access);
         let mut clients = Clients {
@@ -42,9 +39,13 @@ impl Clients {
             others: Vec::new(),
             listen_flags: Vec::new(),
         };
-        if first.is_none() {
+        if postfix.services.is_none() {
             clients.add_listener(postfix, output, None, false);
+        } else if first.is_none() {
+            let text = "it has no SMTP listener, but Postroad needs one, by default 127.0.0.1:2525";
+            postfix.report.differs("master.cf", text);
         }
+        let mut demands_by_port = HashMap::new();
         for service in services {
             let mut needs_login = false;
             if !first.is_some_and(|first| std::ptr::eq(first, service)) {
@@ -62,6 +63,14 @@ impl Clients {
                     postfix.report.differs(service.origin("master.cf"), text);
                 }
                 clients.others.push(own);
+            }
+            let demands = (needs_login, tls_mode(&service.settings));
+            if *demands_by_port.entry(port_of(service)).or_insert(demands) != demands {
+                let text = "an earlier service has this port with other TLS or login settings, and \
+                            a port has one listener in the EdgePool; give each its own port";
+                postfix
+                    .report
+                    .restriction(service.origin("master.cf"), text);
             }
             clients.add_listener(postfix, output, Some(service), needs_login);
         }
@@ -123,13 +132,10 @@ impl Clients {
             let text = "the port's name is unknown; pass its number to `postroad up --listen`";
             return postfix.report.not_carried(origin, text);
         };
-        let level = settings.get("smtpd_tls_security_level");
-        let (flag, tls) = if settings.is_yes("smtpd_tls_wrappermode") {
-            ("--listen-tls", "Implicit")
-        } else if level == "encrypt" || (level.is_empty() && settings.is_yes("smtpd_enforce_tls")) {
-            ("--listen", "Required")
-        } else {
-            ("--listen", "Optional")
+        let tls = tls_mode(settings);
+        let flag = match tls {
+            "Implicit" => "--listen-tls",
+            _ => "--listen",
         };
         let own_host = service.and_then(|service| service.name.rsplit_once(':'));
         for address in listen_addresses(postfix, settings, own_host.map(|(host, _)| host)) {
@@ -180,6 +186,14 @@ impl Clients {
                     Outcome::NoEffect => check.origin.clone().or_within(&check.name),
                     _ => check.origin.clone(),
                 };
+                if outcome == Outcome::Carried && !self.access.networks.contains(&check.exempt) {
+                    let text = format!(
+                        "{} also applies to the clients that an earlier item exempts, unless they \
+                         may relay",
+                        check.name
+                    );
+                    postfix.report.differs(&origin, text);
+                }
                 postfix.report.add(outcome, origin, text);
             }
         }
@@ -293,7 +307,19 @@ fn limit_networks(postfix: &Postfix<'_>, access: &mut Access) {
     if !networks.iter().any(|one| one.contains(&localhost)) {
         let text = "127.0.0.1 may not relay, and Postroad's sendmail submits from that address; \
                     for local mail, add 127.0.0.1/32 to outbound.networks";
-        report.differs("mynetworks", text);
+        report.not_carried("mynetworks", text);
+    }
+}
+
+/// Returns `tls.mode` of a listener.
+fn tls_mode(settings: &Settings) -> &'static str {
+    let level = settings.get("smtpd_tls_security_level").to_lowercase();
+    if settings.is_yes("smtpd_tls_wrappermode") {
+        "Implicit"
+    } else if level == "encrypt" || (level.is_empty() && settings.is_yes("smtpd_enforce_tls")) {
+        "Required"
+    } else {
+        "Optional"
     }
 }
 

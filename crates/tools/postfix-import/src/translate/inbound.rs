@@ -54,6 +54,12 @@ pub(super) fn inbound(model: &Model<'_>, declared: &str) -> Option<Value> {
                     an alias for each user, or an LMTP server to inbound.targets";
         report.not_carried(class.setting(), text);
     }
+    let access = &model.clients.access;
+    if !is_accepted && !access.networks.contains(&access.admitted) {
+        let text = "some clients may send to these domains but not relay, and Postroad refuses \
+                    them; add inbound to the RelayDomains, and limit the clients with a firewall";
+        report.not_carried(class.setting(), text);
+    }
     let spec = match &route.hop {
         _ if !is_accepted => None,
         Hop::Servers(servers) => targets(model, declared, servers, &route),

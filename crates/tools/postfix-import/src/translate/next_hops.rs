@@ -24,6 +24,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "ca-bundle.trust.crt",
     "ca-bundle.pem",
 ];
+const SYSTEM_CA_DIRS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 
 /// A smart host, and the recipient domains that it is limited to.
 #[derive(Clone, PartialEq)]
@@ -170,6 +171,9 @@ fn smart_hosts(
             }
         }
     }
+    if general_hosts.is_empty() && !matches!(general.hop, Hop::Mx | Hop::Blocked) {
+        report_lost_route(model, &general.origin);
+    }
     let wildcards = routed.iter().filter(|name| name.starts_with('*'));
     let wildcards: BTreeSet<String> = wildcards.map(|name| (*name).to_owned()).collect();
     let mut hosts: Vec<SmartHost> = Vec::new();
@@ -195,7 +199,12 @@ fn smart_hosts(
                 report.not_carried(&origin, text);
                 return false;
             }
-            Hop::Mailbox | Hop::Unsupported => return false,
+            // The lack of mailboxes is reported for each class of domains.
+            Hop::Mailbox if model.domains.class_of(&domain).is_some() => return false,
+            Hop::Mailbox | Hop::Unsupported => {
+                report_lost_route(model, &origin);
+                return false;
+            }
         };
         if is_shadowed {
             let text = format!(
@@ -231,10 +240,20 @@ fn smart_hosts(
             }
             is_routed = true;
         }
+        if !is_routed {
+            report_lost_route(model, &origin);
+        }
         is_routed
     });
     hosts.extend(general_hosts);
     hosts
+}
+
+/// Reports mail that would leave by another route, although Postfix may have kept it in the house.
+fn report_lost_route(model: &Model<'_>, origin: &Origin) {
+    let text = "this route is missing, so its mail goes to another smart host or by MX; add a \
+                smart host or target for it, or set delivery.onlyTo of the RelayCluster";
+    model.report.restriction(origin, text);
 }
 
 /// Returns true if the server can be a smart host, and reports it otherwise.
@@ -285,6 +304,13 @@ pub(super) fn declare_trust(postfix: &Postfix<'_>, output: &mut Output) {
         && let Err(error) = output.set(DELIVERY_POOL, "dane", json!("TrustResolver"))
     {
         report.restriction(level, error.to_string());
+    }
+    let setting = "smtp_tls_CApath";
+    let dir = main.get(setting).trim_end_matches('/');
+    if !dir.is_empty() && !SYSTEM_CA_DIRS.contains(&dir) {
+        let text = "Postroad trusts the public CAs instead; put any private CA of this directory \
+                    in the Secret of egress.caSecretName";
+        report.not_carried(setting, text);
     }
     let setting = "smtp_tls_CAfile";
     let path = main.get(setting);

@@ -2,6 +2,7 @@
 
 use super::restrictions::RESTRICTION_LISTS;
 use super::smtp_client::TRANSPORT_SETTINGS;
+use crate::input::syntax::split_outside_braces;
 use crate::input::{Postfix, Service, default_value};
 use crate::report::Outcome;
 
@@ -52,9 +53,19 @@ fn classify(name: &str, value: &str) -> (Outcome, &'static str) {
         || (is_off && name.ends_with("_enable") && outcome == Outcome::NotCarried)
     {
         (Outcome::NoEffect, "it is empty or switched off")
+    } else if name.ends_with("_protocols") && requires_tls_1_3(value) {
+        let text = "Postroad also accepts TLS 1.2; check that this is acceptable";
+        (Outcome::Restriction, text)
     } else {
         (outcome, text)
     }
+}
+
+/// Returns true if a list of TLS versions, in any of its three notations, leaves out TLS 1.2.
+fn requires_tls_1_3(protocols: &str) -> bool {
+    let items = split_outside_braces(protocols, |c| ",:".contains(c) || c.is_whitespace());
+    let has = |item: &str| items.iter().any(|one| one.eq_ignore_ascii_case(item));
+    has("!TLSv1.2") || has(">=TLSv1.3") || (has("TLSv1.3") && !has("TLSv1.2"))
 }
 
 pub(super) fn report_remaining(postfix: &Postfix<'_>) {
@@ -120,7 +131,8 @@ fn report_service(postfix: &Postfix<'_>, service: &Service) {
                 // The value may be stricter than that of main.cf.
                 let is_filter = ["_milters", "_checks", "_size_limit", "_recipient_maps"];
                 let is_filter = is_filter.iter().any(|end| name.ends_with(end))
-                    || RESTRICTION_LISTS.contains(&name.as_str());
+                    || RESTRICTION_LISTS.contains(&name.as_str())
+                    || LISTENER_SETTINGS.contains(&name.as_str());
                 let outcome = if is_filter && !value.is_empty() {
                     Outcome::Restriction
                 } else {

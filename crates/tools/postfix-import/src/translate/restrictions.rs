@@ -46,6 +46,8 @@ pub(super) struct Access {
     pub mynetworks: Networks,
     /// The clients that may relay without logging in.
     pub networks: Networks,
+    /// The clients that no list refuses outright.
+    pub admitted: Networks,
     /// True if any client may send to the domains that Postfix accepts mail for.
     pub accepts_inbound: bool,
     pub accepts_logins: bool,
@@ -75,6 +77,7 @@ impl Access {
         let mut access = Access {
             mynetworks: read_mynetworks(postfix, settings, &origin("mynetworks")),
             networks: Networks::all(),
+            admitted: Networks::all(),
             accepts_inbound: true,
             accepts_logins: settings.is_yes("smtpd_sasl_auth_enable"),
             senders: None,
@@ -126,7 +129,10 @@ impl Access {
                 }
                 "reject" | "defer" | "defer_if_permit" => {
                     self.refuse_relaying(&mut list);
-                    self.accepts_inbound &= list.exempts_inbound;
+                    if !list.exempts_inbound {
+                        self.accepts_inbound = false;
+                        self.admitted = self.admitted.intersection(&list.clients.permitted);
+                    }
                     break;
                 }
                 "check_client_access" => self.read_clients(postfix, &mut list, argument),
@@ -207,7 +213,7 @@ impl Access {
                                 clients; add the client's network to outbound.networks";
                     postfix.report.not_carried(&entry.origin, text);
                 }
-                ("DUNNO", networks) => skipped = skipped.union(&networks.unwrap_or_default()),
+                ("DUNNO", Some(networks)) => skipped = skipped.union(&networks),
                 (action, networks) => {
                     let mut check = list.check(action, "", &entry.origin);
                     let refuses = ["REJECT", "DEFER", "DISCARD"].contains(&action)

@@ -230,6 +230,13 @@ impl<'a> Router<'a> {
             let text = "TLS to MX hosts is required only if their domain publishes MTA-STS or \
                         DANE; to require it, send through smartHosts with tls: Required";
             self.postfix.report.restriction(&origin, text);
+        } else if level == "dane"
+            && client.validates_dnssec()
+            && !(self.postfix.main.get("smtp_tls_security_level")).starts_with("dane")
+        {
+            let text = "DANE cannot apply to some mail only; to use it for all, set dane: \
+                        TrustResolver in the DeliveryPool";
+            self.postfix.report.restriction(&origin, text);
         } else if level == "none" {
             let text = "Postroad uses STARTTLS whenever an MX host offers it";
             self.postfix.report.differs(&origin, text);

@@ -179,6 +179,13 @@ impl<'a> SmtpClient<'a> {
             self.report.differs(&level_origin, text);
             tls = "Required";
         }
+        if level == "dane" && tls == "Opportunistic" && self.validates_dnssec() {
+            let text = format!(
+                "Postroad uses DANE only for mail that goes by MX; if {host} has TLSA records, set \
+                 its tls to Required"
+            );
+            self.report.restriction(&level_origin, text);
+        }
         Some(Server {
             host,
             port,
@@ -186,6 +193,11 @@ impl<'a> SmtpClient<'a> {
             tls: if is_implicit { "Implicit" } else { tls },
             login,
         })
+    }
+
+    /// Returns false if the level `dane` is the same as `may`, for lack of DNSSEC.
+    pub fn validates_dnssec(&self) -> bool {
+        self.settings.lists("smtp_dns_support_level", "dnssec")
     }
 
     fn login(
@@ -201,8 +213,16 @@ impl<'a> SmtpClient<'a> {
             Some((entry.value.clone(), &entry.origin))
         })?;
         used.extend([origin.clone()]);
+        // With the sasl-xoauth2 plugin, the "password" is the path of a token file.
+        let mechanisms = self.settings.list("smtp_sasl_mechanism_filter");
+        let is_oauth = |name: &&str| name.to_lowercase().contains("oauth");
+        if !mechanisms.is_empty() && mechanisms.iter().all(is_oauth) {
+            let text = "an OAuth login cannot be imported; set auth.oauth on the smart host";
+            self.report.not_carried(origin, text);
+        }
         let is_valid = |text: &str| !text.is_empty() && !text.contains(char::is_control);
-        let login = value.split_once(':');
+        let delimiter = self.settings.get("smtp_sasl_password_result_delimiter");
+        let login = value.split_once(delimiter);
         let login = login.filter(|(user, password)| is_valid(user) && is_valid(password));
         if login.is_none() {
             let text = "the value is not of the form username:password; correct it, or add auth to \
