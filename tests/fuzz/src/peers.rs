@@ -164,6 +164,7 @@ pub fn milter(input: &[u8]) -> bool {
             EnvelopeChange::Sender(sender) => sender.to_string(),
             EnvelopeChange::AddRecipient(recipient, dsn) => format!("{recipient}{}", dsn.original),
             EnvelopeChange::DeleteRecipient(recipient) => recipient.to_string(),
+            EnvelopeChange::InvalidAddress(text) => text.clone(),
         };
         assert!(!text.contains(['\r', '\n']));
     }

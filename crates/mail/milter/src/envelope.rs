@@ -3,7 +3,6 @@
 use message::{DsnNotifyFlags, Mailbox, RecipientDsnParams, ReversePath};
 
 use crate::sanitize;
-use crate::types::Error;
 
 /// One change to the envelope.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -14,20 +13,22 @@ pub enum EnvelopeChange {
     AddRecipient(Mailbox, RecipientDsnParams),
     /// Deletes a recipient, if the message has it.
     DeleteRecipient(Mailbox),
+    /// The new sender or recipient is not a complete address. Holds it as printable text. This
+    /// does not count as a failure, because `FailurePolicy::Accept` would void the verdict.
+    InvalidAddress(String),
 }
 
 impl EnvelopeChange {
-    pub(crate) fn parse_sender(path: &[u8]) -> Result<EnvelopeChange, Error> {
+    pub(crate) fn parse_sender(path: &[u8]) -> EnvelopeChange {
         let sender = address_of(path).and_then(|text| ReversePath::parse(text, true).ok());
-        sender
-            .map(EnvelopeChange::Sender)
-            .ok_or_else(|| Error::Address("sender", sanitize::sanitize_reason(path)))
+        sender.map_or_else(|| invalid_address(path), EnvelopeChange::Sender)
     }
 
     /// Of the ESMTP `parameters`, only a valid NOTIFY or ORCPT counts (RFC 3461 section 4).
-    pub(crate) fn parse_addition(path: &[u8], parameters: &[u8]) -> Result<EnvelopeChange, Error> {
-        let invalid = || Error::Address("recipient", sanitize::sanitize_reason(path));
-        let recipient = parse_mailbox(path).ok_or_else(invalid)?;
+    pub(crate) fn parse_addition(path: &[u8], parameters: &[u8]) -> EnvelopeChange {
+        let Some(recipient) = parse_mailbox(path) else {
+            return invalid_address(path);
+        };
         let mut dsn = RecipientDsnParams::default();
         let parameters = str::from_utf8(parameters).unwrap_or_default();
         for parameter in parameters.split_ascii_whitespace() {
@@ -38,13 +39,17 @@ impl EnvelopeChange {
                 dsn.original = RecipientDsnParams::parse_orcpt(value).unwrap_or_default();
             }
         }
-        Ok(EnvelopeChange::AddRecipient(recipient, dsn))
+        EnvelopeChange::AddRecipient(recipient, dsn)
     }
 
     /// Returns `None` for an invalid address, which cannot be one of the recipients.
     pub(crate) fn parse_deletion(path: &[u8]) -> Option<EnvelopeChange> {
         parse_mailbox(path).map(EnvelopeChange::DeleteRecipient)
     }
+}
+
+fn invalid_address(path: &[u8]) -> EnvelopeChange {
+    EnvelopeChange::InvalidAddress(sanitize::sanitize_reason(path))
 }
 
 fn parse_mailbox(path: &[u8]) -> Option<Mailbox> {

@@ -192,11 +192,11 @@ fn parse(letter: u8, mut data: PacketReader) -> Result<Response, Error> {
         b'b' => Response::Body(data.0),
         b'+' | b'2' => {
             let (path, parameters) = (data.read_string()?, data.read_final_string());
-            Response::Envelope(Some(EnvelopeChange::parse_addition(&path, &parameters)?))
+            Response::Envelope(Some(EnvelopeChange::parse_addition(&path, &parameters)))
         }
         b'-' => Response::Envelope(EnvelopeChange::parse_deletion(&data.read_string()?)),
         // ESMTP parameters may follow the sender. Those of the client stay in effect.
-        b'e' => Response::Envelope(Some(EnvelopeChange::parse_sender(&data.read_string()?)?)),
+        b'e' => Response::Envelope(Some(EnvelopeChange::parse_sender(&data.read_string()?))),
         _ => return Err(Error::Protocol("an unknown packet type")),
     })
 }

@@ -35,7 +35,8 @@ pub(crate) struct MilterSession {
     /// Total time spent waiting for the milter.
     pub elapsed: Duration,
     connection: Option<IdleHandle>,
-    has_accepted_recipient: bool,
+    /// How many recipients the milter has accepted. A later milter or a limit may refuse some.
+    accepted_count: usize,
     /// The connection was opened after the milter accepted a recipient, which it therefore lacks.
     lacks_recipients: bool,
 }
@@ -46,7 +47,7 @@ impl MilterSession {
             config,
             elapsed: Duration::ZERO,
             connection: None,
-            has_accepted_recipient: false,
+            accepted_count: 0,
             lacks_recipients: false,
         }
     }
@@ -66,7 +67,7 @@ impl MilterSession {
             self.connection = Some(idle.insert(&self.config.address, connection));
         }
         if let (Stage::Recipient(_), Answer::Continue) = (question.stage, &answer) {
-            self.has_accepted_recipient = true;
+            self.accepted_count += 1;
         }
         Ok(answer)
     }
@@ -77,8 +78,10 @@ impl MilterSession {
     ) -> Result<(Answer, Connection), Error> {
         let mut deadline = MilterDeadline::new(self.config.timeout, question.chain_deadline);
         let is_content = matches!(question.stage, Stage::Content { .. });
-        let handle = self.connection.take();
-        let handle = handle.filter(|_| !(is_content && self.lacks_recipients));
+        // The protocol cannot withdraw a recipient, and a milter that rewrites recipients would add
+        // a refused one back. So the content goes to a connection with exactly the accepted ones.
+        let differs = self.lacks_recipients || self.accepted_count != question.recipients.len();
+        let handle = self.connection.take().filter(|_| !(is_content && differs));
         if let Some(mut connection) = handle.and_then(IdleHandle::take) {
             match ask_on(&mut connection, question, &mut deadline).await {
                 // Milters close connections that are idle or old. That must not count as a
@@ -88,7 +91,7 @@ impl MilterSession {
             }
         }
         let mut connection = Connection::open(&self.config.address, &deadline).await?;
-        self.lacks_recipients = self.has_accepted_recipient;
+        self.lacks_recipients = self.accepted_count > 0;
         let answer = match replay(&mut connection, question, &mut deadline).await? {
             Some(decision) => Answer::Final(decision),
             None => ask_on(&mut connection, question, &mut deadline).await?,

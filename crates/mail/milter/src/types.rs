@@ -189,12 +189,6 @@ pub enum Error {
     /// The milter exceeded a size limit.
     #[error("the milter sent {0} of more than {1} bytes; check the milter's configuration")]
     TooLarge(&'static str, u64),
-    /// The milter sent an invalid sender or recipient.
-    #[error(
-        "the milter sent an invalid {0} \"{1}\"; configure the milter to send a complete address, \
-         such as ann@example.com"
-    )]
-    Address(&'static str, String),
     /// The milter exceeded the limit on envelope changes.
     #[error("the milter sent more than {0} envelope changes; check the milter's configuration")]
     TooManyChanges(usize),

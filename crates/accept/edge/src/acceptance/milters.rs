@@ -1,5 +1,6 @@
 //! Asks the milters about the sender, each recipient and the content, and applies their changes.
 
+use std::collections::HashSet;
 use std::pin::Pin;
 
 use bytes::Bytes;
@@ -194,30 +195,46 @@ impl MailClient {
         Ok(())
     }
 
+    /// Applies the net effect of `changes`. Deleting all recipients in one pass keeps the time
+    /// linear, and frees their share of the limits for the added ones.
     async fn change_envelope(
         &self,
         transaction: &mut MailTransaction,
         changes: Vec<EnvelopeChange>,
         findings: &mut MessageCheckResults,
     ) -> Result<(), NotQueuedReason> {
-        for change in changes {
+        // The client is not at fault and must not learn the address, so it gets a generic reply.
+        let mut defer = |finding: String| {
+            findings.milter = Some(finding);
+            NotQueuedReason::Refused(Reply::filter_unavailable(), "milter")
+        };
+        let (mut sender, mut deleted, mut added) = (None, HashSet::new(), Vec::new());
+        for change in changes.into_iter().rev() {
             match change {
-                EnvelopeChange::Sender(sender) => transaction.change_sender(sender),
-                EnvelopeChange::DeleteRecipient(recipient) => {
-                    transaction.remove_recipient(&recipient);
+                EnvelopeChange::Sender(earlier) => sender = sender.or(Some(earlier)),
+                EnvelopeChange::DeleteRecipient(recipient) => deleted.extend([recipient]),
+                EnvelopeChange::AddRecipient(recipient, _) if deleted.contains(&recipient) => {}
+                EnvelopeChange::AddRecipient(recipient, dsn) => added.push((recipient, dsn)),
+                EnvelopeChange::InvalidAddress(text) => {
+                    return Err(defer(format!(
+                        "sent the invalid address {text}; configure the milter to send a complete \
+                         address, such as ann@example.com"
+                    )));
                 }
-                EnvelopeChange::AddRecipient(recipient, dsn) => {
-                    let added = self.add_filter_recipient(transaction, &recipient, &dsn);
-                    // The client is not at fault and must not learn the address, so it gets a
-                    // generic temporary failure.
-                    if let Err(refusal) = added.await {
-                        let from = transaction.return_path.as_ref();
-                        self.logger().recipient_refused(from, &recipient, &refusal);
-                        findings.milter = Some("added a recipient that is refused".into());
-                        let reply = Reply::filter_unavailable();
-                        return Err(NotQueuedReason::Refused(reply, "milter"));
-                    }
-                }
+            }
+        }
+        // A milter that repeats the sender, to add ESMTP parameters, must not undo the sender map.
+        if sender.is_some() && sender != transaction.return_path {
+            transaction.rewritten_sender = sender;
+        }
+        if !deleted.is_empty() {
+            transaction.remove_recipients(&deleted);
+        }
+        for (recipient, dsn) in added.iter().rev() {
+            if let Err(refusal) = self.add_filter_recipient(transaction, recipient, dsn).await {
+                let from = transaction.return_path.as_ref();
+                self.logger().recipient_refused(from, recipient, &refusal);
+                return Err(defer("added a recipient that is refused".into()));
             }
         }
         Ok(())

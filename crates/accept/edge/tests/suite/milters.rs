@@ -182,6 +182,31 @@ async fn a_changed_sender_is_stored_with_the_original_in_the_same_tenant() {
 }
 
 #[tokio::test]
+async fn the_last_sender_wins_and_the_given_one_keeps_the_sender_map() {
+    let milter = FakeMilter::start().await;
+    let fixture = InboundFixture::new("").await;
+    let config = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
+         spec: {{{}}}\n---\n\
+         apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: client}}\n\
+         spec: {{domain: client.example, outbound: {{networks: [127.0.0.0/8],\n  \
+         senderMap: [{{from: a, to: mapped@client.example}}]}}}}\n",
+        milter.edge_pool_milters_yaml("")
+    );
+    fixture.world.catalog.send_replace(catalog(&config));
+    for (changes, expected) in [
+        ("e<b@x.example> e<c@x.example>", "c@x.example"),
+        ("e<a@client.example>/RET=HDRS", "mapped@client.example"),
+    ] {
+        let content = message_with_subject(&format!("envelope {changes}"));
+        let stored = fixture
+            .send_and_assert_accepted(SUBMITTER_IP, &["b@else.example"], &content)
+            .await;
+        assert_eq!(stored.facts.return_path, expected);
+    }
+}
+
+#[tokio::test]
 async fn recipients_are_added_and_deleted() {
     let milter = FakeMilter::start().await;
     let fixture = start_with_alias(&milter).await;
@@ -205,6 +230,11 @@ async fn recipients_are_added_and_deleted() {
             &[ann],
             "-<a@inbound.example> +<team@lists.example>",
             &["x@inbound.example", "y@inbound.example"],
+        ),
+        (
+            &[ann],
+            "-a@inbound.example +a@inbound.example +unknown@lists.example -unknown@lists.example",
+            &[ann],
         ),
     ] {
         let stored = fixture.stored_message(&send(to, changes).await);

@@ -144,12 +144,6 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
         ),
         (at_end(milter_packet(b'y', "250 ok\0")), "not 4xx or 5xx"),
         (at("R", milter_packet(b'e', "<>\0")), "before the end"),
-        (at_end(milter_packet(b'+', "<>\0")), "invalid recipient"),
-        (at_end(milter_packet(b'+', "root\0")), "invalid recipient"),
-        (
-            at_end(milter_packet(b'e', "<a@example.org>\r\nRSET\0")),
-            "invalid sender \"<a@example.org>  RSET\"",
-        ),
         (
             at_end(milter_packet(b'+', "x@example.org\0").repeat(ENVELOPE_CHANGES_MAX)),
             "envelope changes",

@@ -89,6 +89,8 @@ async fn envelope_changes_are_parsed_in_order() {
             "<d@example.org>\0notify=NEVER X ORCPT=rfc822;e@example.org\0",
         ),
         milter_packet(b'2', "<f@example.org>\0NOTIFY=OFTEN ORCPT=\0"),
+        milter_packet(b'+', "<>\0"),
+        milter_packet(b'e', "<a@example.org>\r\nRSET\0"),
         milter_packet(b'a', ""),
     ];
     let script = ScriptedMilter::default().with_response("E", &packets);
@@ -104,6 +106,8 @@ async fn envelope_changes_are_parsed_in_order() {
         EnvelopeChange::AddRecipient(mailbox("zoë@example.org"), RecipientDsnParams::default()),
         EnvelopeChange::AddRecipient(mailbox("d@example.org"), dsn),
         EnvelopeChange::AddRecipient(mailbox("f@example.org"), RecipientDsnParams::default()),
+        EnvelopeChange::InvalidAddress("<>".into()),
+        EnvelopeChange::InvalidAddress("<a@example.org>  RSET".into()),
     ];
     assert_eq!(filtered.envelope_changes, expected);
     assert!(!filtered.changed);

@@ -41,6 +41,28 @@ async fn a_refused_recipient_costs_only_itself_and_later_milters_do_not_see_it()
 }
 
 #[tokio::test]
+async fn the_content_comes_without_a_recipient_that_a_later_milter_refused() {
+    let (first, mut first_saw) = ScriptedMilter::default().start().await;
+    let (second, _) = responding("R<b@", b'r').start().await;
+    run_chain_on_message(&[first, second], SAMPLE_MESSAGE).await;
+    let aborted = first_saw.recv().await.unwrap();
+    assert_eq!(command_letters(&aborted), "OCHMRRAQ");
+    let replayed = first_saw.recv().await.unwrap();
+    assert_eq!(command_letters(&replayed), "OCHMRTLLNBEQ");
+    assert!(replayed.contains(&"R<c@example.org>|".into()));
+}
+
+#[tokio::test]
+async fn an_invalid_address_does_not_void_a_rejection() {
+    let packets = [milter_packet(b'+', "<spam>\0"), milter_packet(b'r', "")];
+    let script = ScriptedMilter::default().with_response("E", &packets);
+    let (mut milter, _) = script.start().await;
+    milter.on_failure = FailurePolicy::Accept;
+    let filtered = run_chain_on_message(&[milter], SAMPLE_MESSAGE).await;
+    assert_eq!(filtered.verdict, Verdict::Refuse(Reply::filter_rejected()));
+}
+
+#[tokio::test]
 async fn accept_discard_and_skip_at_a_recipient_apply_to_the_rest() {
     for (letter, verdict, first_letters, second_letters) in [
         (b'a', Verdict::Accept, "OCHMRQ", "OCHMRRTLLNBEQ"),
