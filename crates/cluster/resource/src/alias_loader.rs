@@ -18,6 +18,10 @@ use crate::wildcard::parse_domain_or_wildcard;
 
 /// Maximum errors, and maximum warnings, reported for one domain: one screen.
 const MESSAGES_PER_DOMAIN_MAX: usize = 20;
+/// Maximum bytes of the files behind one namespace's tables. [`AliasFileBudget`] does not count
+/// last good tables, so a tenant could collect any number of them. Twice its limit leaves room to
+/// move all aliases between domains in one change.
+const HELD_BYTES_MAX: usize = 2 * AliasFile::BYTES_MAX;
 
 /// The aliases of a RelayDomain that has alias files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,14 +101,23 @@ pub struct AliasReport {
 }
 
 /// Compiles alias files, and does so again only when they or their domain's aliases change.
-#[derive(Default)]
 pub struct AliasLoader {
     domains: HashMap<DocumentKey, LoadedDomain>,
+    held_bytes_max: usize,
+}
+
+impl Default for AliasLoader {
+    fn default() -> AliasLoader {
+        AliasLoader {
+            domains: HashMap::new(),
+            held_bytes_max: HELD_BYTES_MAX,
+        }
+    }
 }
 
 struct LoadedDomain {
     source: AliasSource,
-    /// The digest of each file, or `None` if one could not be read.
+    /// The digest of each file, or `None` if they could not be read or had no room.
     digests: Option<Vec<[u8; 32]>>,
     report: AliasReport,
     last_good: Option<GoodTable>,
@@ -114,6 +127,7 @@ struct GoodTable {
     table: EncodedTable,
     /// The labels of the files that were not empty.
     filled_files: Vec<String>,
+    file_bytes: usize,
 }
 
 impl AliasLoader {
@@ -127,9 +141,18 @@ impl AliasLoader {
     ) -> Vec<(DocumentKey, AliasReport)> {
         let mut before = std::mem::take(&mut self.domains);
         let (mut reports, mut parts) = (Vec::new(), Vec::new());
+        let mut held_by_namespace = HashMap::new();
+        for (AliasSource { key, .. }, _) in &domains {
+            *held_by_namespace.entry(key.namespace.clone()).or_insert(0) +=
+                before.get(key).map_or(0, LoadedDomain::held_bytes);
+        }
         for (source, files) in domains {
             let key = source.key.clone();
-            let loaded = LoadedDomain::new(source, files, before.remove(&key));
+            let former = before.remove(&key);
+            let held = held_by_namespace.entry(key.namespace.clone()).or_insert(0);
+            *held -= former.as_ref().map_or(0, LoadedDomain::held_bytes);
+            let loaded = LoadedDomain::new(source, files, former, self.held_bytes_max - *held);
+            *held += loaded.held_bytes();
             let mut report = loaded.report.clone();
             if let Some(GoodTable { table, .. }) = &loaded.last_good
                 && let Ok(at) = documents.binary_search_by(|one| one.key.cmp(&key))
@@ -153,8 +176,10 @@ impl LoadedDomain {
         source: AliasSource,
         files: Result<Vec<AliasFile>, impl Display>,
         before: Option<LoadedDomain>,
+        free_bytes: usize,
     ) -> LoadedDomain {
-        let digests = files.as_ref().ok();
+        let fits = |files: &[AliasFile]| total_bytes(files) <= free_bytes;
+        let digests = files.as_ref().ok().filter(|files| fits(files));
         let digests = digests.map(|files| files.iter().map(|file| file.sha256).collect());
         let last_good = match before {
             Some(same) if digests.is_some() && same.digests == digests && same.source == source => {
@@ -165,7 +190,13 @@ impl LoadedDomain {
         };
         let mut report = AliasReport::default();
         let table = match files {
-            Ok(files) => compile(&source, &files, last_good.as_ref(), &mut report),
+            Ok(files) if fits(&files) => compile(&source, &files, last_good.as_ref(), &mut report),
+            Ok(_) => {
+                let text = "no room for the aliases, because other domains of this namespace keep \
+                     their earlier aliases; fix the alias files of those domains first";
+                report.errors.push(text.into());
+                None
+            }
             Err(error) => {
                 report.errors.push(error.to_string());
                 None
@@ -178,6 +209,14 @@ impl LoadedDomain {
             last_good: table.or(last_good),
         }
     }
+
+    fn held_bytes(&self) -> usize {
+        self.last_good.as_ref().map_or(0, |good| good.file_bytes)
+    }
+}
+
+fn total_bytes(files: &[AliasFile]) -> usize {
+    files.iter().map(|file| file.bytes.len()).sum()
 }
 
 fn compile(
@@ -209,6 +248,7 @@ fn compile(
     Some(GoodTable {
         table: table.encode(&source.key),
         filled_files,
+        file_bytes: total_bytes(files),
     })
 }
 
@@ -262,5 +302,39 @@ fn add_file(table: &mut TableBuilder, file: &AliasFile, declared: &str, report: 
             "{label}, line {line}: {foreign} alias(es) from here on are not in {declared} and are \
              ignored for it; list the file in the RelayDomains of their domains too"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_good_tables_count_against_their_namespace() {
+        const FILE: &str = "root: ann\n";
+        let mut loader = AliasLoader {
+            held_bytes_max: 2 * FILE.len(),
+            ..AliasLoader::default()
+        };
+        // Returns the names of the domains with errors.
+        let mut load = |domains: &[(&str, &str, &str)]| {
+            let domain = |(namespace, name, text): &(&str, &str, &str)| {
+                let source = AliasSource {
+                    key: DocumentKey::new(DocumentKind::RelayDomain, namespace, name),
+                    domain: format!("{name}.example"),
+                    spec: AliasesSpec::default(),
+                };
+                let file = AliasFile::new("list".into(), (*text).into());
+                (source, Ok::<_, TableError>(vec![file]))
+            };
+            let reports = loader.load(domains.iter().map(domain).collect(), &mut Vec::new());
+            let failed = reports.iter().filter(|(_, it)| !it.errors.is_empty());
+            failed.map(|(key, _)| &*key.name).collect::<String>()
+        };
+        assert_eq!(load(&[("shop", "b", FILE), ("shop", "c", FILE)]), "");
+        let (new, other) = (("shop", "a", FILE), ("bank", "d", FILE));
+        let (b, c) = (("shop", "b", "!"), ("shop", "c", "!"));
+        assert_eq!(load(&[new, b, c, other]), "abc");
+        assert_eq!(load(&[new, b, other]), "b");
     }
 }
