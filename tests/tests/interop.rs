@@ -5,6 +5,8 @@
 
 #[path = "interop/api_relay.rs"]
 mod api_relay;
+#[path = "interop/authors.rs"]
+mod authors;
 #[path = "interop/chunking.rs"]
 mod chunking;
 #[path = "interop/clients.rs"]
@@ -19,6 +21,8 @@ mod dialogue;
 mod exim;
 #[path = "interop/forms.rs"]
 mod forms;
+#[path = "interop/forwarding.rs"]
+mod forwarding;
 #[path = "interop/late_bounces.rs"]
 mod late_bounces;
 #[path = "interop/logins.rs"]
@@ -29,6 +33,10 @@ mod next_hops;
 mod openapi;
 #[path = "interop/outbound_tls.rs"]
 mod outbound_tls;
+#[path = "interop/postfix_import.rs"]
+mod postfix_import;
+#[path = "interop/recording_hop.rs"]
+mod recording_hop;
 #[path = "interop/relay.rs"]
 mod relay;
 #[path = "interop/report.rs"]

@@ -427,7 +427,7 @@ spec:
                       type: string
                     timeoutSeconds:
                       default: 30
-                      description: Timeout per message, in seconds.
+                      description: Timeout in seconds for each of the sender, a recipient and the content.
                       maximum: 300.0
                       minimum: 1.0
                       type: integer

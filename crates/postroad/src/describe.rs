@@ -35,6 +35,11 @@ pub const GAUGES: &[Metric] = &[
         &[],
         "Number of secrets in the configuration directory (`-f`) that a resource references but that cannot be used. The log has the reason. The previous values stay in effect.",
     ),
+    (
+        "postroad_spool_messages",
+        &[("state", "`waiting`, `refused`")],
+        "Messages from `sendmail` in the spool directory (`--spool`). `refused`: the relay does not accept them, and retries only after `sendmail -q` or a configuration change. `mailq` shows the reason.",
+    ),
     ("process_open_fds", &[], "Open file descriptors."),
     (
         "process_resident_memory_bytes",

@@ -10,7 +10,10 @@ use crate::settings::Connection;
 /// Help headings with their commands. Unknown names are skipped, and unlisted commands go under
 /// [`UNGROUPED_HEADING`].
 const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Get started", &["dev", "init", "up", "send", "console"]),
+    (
+        "Get started",
+        &["dev", "init", "import", "up", "send", "sendmail", "console"],
+    ),
     ("Monitor mail", &["status", "log", "trace", "why", "report"]),
     (
         "Control delivery",

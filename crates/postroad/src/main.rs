@@ -24,6 +24,8 @@
 //! console/          the pages of the web console, served by console_command.rs
 //! inbox_command.rs  the server for `delivery.catch`
 //! inbox_smtp.rs     receives mail for that server and for `dev`
+//! sendmail/         the traditional sendmail, mailq and newaliases
+//! spool/            the directory through which sendmail hands mail to the relay
 //! help.rs           the layout of `--help`
 //! manuals.rs        shell completions and man pages
 //! admin/            status, queue, history, why, pause, members, apply, get, config, send,
@@ -62,8 +64,10 @@ mod queue_config;
 mod resource_dir;
 mod role;
 mod secret_files;
+mod sendmail;
 mod settings;
 mod shutdown;
+mod spool;
 mod telemetry;
 mod threads;
 mod up;
@@ -82,6 +86,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     permissions::set_private_umask();
+    if let Some(code) = sendmail::run_if_selected() {
+        return code;
+    }
     let (cli, plugin) = parse_command_line().unwrap_or_else(|error| exit_with_usage_error(&error));
     telemetry::init_logging(&cli.logs, &cli.command);
     #[cfg(target_os = "linux")]
@@ -179,6 +186,7 @@ async fn run(command: Command) -> Result<(), Failure> {
         Command::Dev(settings) => dev::run(settings).await,
         Command::Up(settings) => up::run(settings).await,
         Command::Init(settings) => admin::init::run(&settings),
+        Command::Import(command) => admin::import::run(command),
         Command::Edge(settings) => role::run_edge(settings).await,
         Command::Delivery(settings) => role::run_delivery(settings).await,
         Command::Inbox(settings) => inbox_command::run(settings).await,
@@ -204,6 +212,8 @@ async fn run(command: Command) -> Result<(), Failure> {
         Command::Restore(settings) => admin::backup::restore::run(settings).await,
         Command::Sink(command) => admin::sink::run(command).await,
         Command::Send(settings) => admin::send::run(settings).await,
+        // `sendmail::run_if_selected` has handled the command unless a flag precedes it.
+        Command::Sendmail(_) => Err(Failure::usage("`sendmail` must be the first argument")),
         Command::Account(command) => admin::account::run(command).await,
         Command::Dkim(command) => admin::dkim::run(command),
         Command::Apply(settings) => admin::config::apply(settings).await,

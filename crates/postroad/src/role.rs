@@ -140,7 +140,8 @@ fn node_name(given: Option<&str>) -> String {
     given.map_or_else(machine_host_name, str::to_owned)
 }
 
-fn machine_host_name() -> String {
+/// Returns the name that the kernel has for this machine.
+pub fn machine_host_name() -> String {
     rustix::system::uname()
         .nodename()
         .to_string_lossy()

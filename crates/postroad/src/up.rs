@@ -17,6 +17,7 @@ use crate::failure::Failure;
 use crate::first_start::{self, DataDir, Node};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
+use crate::spool::pickup::Pickup;
 use crate::{config_watch, console_command, health, settings, shutdown, telemetry};
 
 /// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
@@ -157,9 +158,15 @@ pub async fn start_roles(
     };
     config.resolver = resolver.clone();
     let (mut edges, mut addresses, mut http_apis) = (Vec::new(), Vec::new(), Vec::new());
+    let mut pickup = None;
+    if let Some(dir) = &settings.spool.spool {
+        let admin = local_queue_client(&data_dir, rpc::Role::Admin, &local)?;
+        pickup = Some(Pickup::open(dir, Some(admin))?);
+    }
     for config in (overrides.edges)(config) {
+        let (catalog, pickup) = (at_edge.catalog.clone(), pickup.take());
         let (edge, bound, http_api) =
-            role::start_edge_role(config, queue.clone(), at_edge.catalog.clone())?;
+            role::start_edge_role(config, queue.clone(), catalog, pickup)?;
         edges.push(edge);
         addresses.extend(bound);
         http_apis.push(http_api);

@@ -27,11 +27,15 @@ mod escaped;
 mod history;
 #[path = "up/http_api.rs"]
 mod http_api;
+#[path = "up/import.rs"]
+mod import;
 #[path = "up/init.rs"]
 mod init;
 #[path = "up/looped.rs"]
 mod looped;
 mod manuals;
+#[path = "up/preview.rs"]
+mod preview;
 #[path = "up/private_ca.rs"]
 mod private_ca;
 #[path = "up/proxied.rs"]
@@ -39,6 +43,8 @@ mod proxied;
 mod releases;
 mod reports;
 mod secrets;
+#[path = "up/sendmail.rs"]
+mod sendmail;
 mod suppress;
 mod surface;
 #[path = "up/verified.rs"]

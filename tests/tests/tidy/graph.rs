@@ -30,6 +30,7 @@ const SANS_IO_CRATES: &[&str] = &[
     "message",
     "pacing",
     "policy",
+    "postfix-import",
     "queue",
     "resource",
     "sasl",

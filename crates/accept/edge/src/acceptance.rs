@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock};
 use auth::Verification;
 use message::{Reply, ReversePath};
 use policy::{
-    ClientContext, HourlyQuota, PolicyResult, RecipientAdmission, RecipientDmarcModes, Refusal,
+    ClientContext, HourlyQuota, PolicyResult, QueuedRecipients, RecipientAdmission,
+    RecipientDmarcModes, Refusal,
 };
 use resource::{Account, Catalog, ListenerSettings};
 
@@ -30,14 +31,23 @@ mod content;
 mod envelope;
 mod failed_login;
 mod feedback;
+mod header;
+mod local;
+mod milters;
 mod null_sender;
 mod options;
 mod outcome;
+mod rewrite;
+mod srs;
 mod upload;
 
+pub(crate) use envelope::check_expansion_fits;
 pub(crate) use failed_login::{login_failure_label, record_login_metric};
+pub use local::{LocalMessage, LocalSubmitter};
+use milters::TransactionMilters;
 pub(crate) use options::{IdempotencyKey, OptionSupport, SendOptions};
 pub(crate) use outcome::{MessageOutcome, MessageRefusal, RefusalKind, RefusedPart};
+pub(crate) use srs::StoredSrsKey;
 pub(crate) use upload::Submission;
 
 /// A connected client that sends mail.
@@ -56,12 +66,19 @@ pub(crate) struct MailClient {
     hostname: Arc<str>,
     /// The block lists that list the client, once they have been queried.
     block_list_hits: OnceLock<Arc<[BlockListHit]>>,
+    /// The client's forward-confirmed reverse DNS name, once milters have needed it.
+    client_name: OnceLock<Option<String>>,
 }
 
 /// State and policy decisions of one message, from its sender to its outcome.
 #[derive(Default)]
 pub(crate) struct MailTransaction {
+    /// The sender as the client gave it.
     pub return_path: Option<ReversePath>,
+    /// The sender after the sender map and the filters, if they changed it.
+    rewritten_sender: Option<ReversePath>,
+    /// The tenant, class and principal whose aliases and archive apply to the client's own mail.
+    submitter: Option<RecipientAdmission>,
     /// The requested MT-PRIORITY, or 0 if absent. Once the message is queued, the priority it got.
     pub priority: i8,
     /// The message, once its content has begun.
@@ -79,12 +96,18 @@ pub(crate) struct MailTransaction {
     /// SPF, DKIM and DMARC verification in progress. Moved to the inspection plan when the content
     /// starts.
     verification: Option<Box<Verification>>,
+    unproven_authors: srs::UnprovenAuthors,
+    milters: TransactionMilters,
     /// The hourly sending limits that apply to the sender, if any.
     quota: Option<HourlyQuota>,
     quota_reservation: Option<QuotaReservation>,
-    /// The tenant, class and principal under which each accepted recipient is queued, in the order
-    /// of the envelope.
-    admissions: Vec<RecipientAdmission>,
+    /// The addresses that the message will be queued for.
+    recipients: QueuedRecipients,
+    /// How many of the client's recipients were accepted.
+    accepted_count: usize,
+    /// The first recipient's admission before a filter removed any. Recipients that the filter adds
+    /// in their place inherit it.
+    removed_admission: Option<RecipientAdmission>,
     /// The only recipient is a feedback (bounce or complaint) address.
     is_feedback: bool,
     recipient_budget: RecipientMetadataBudget,
@@ -102,6 +125,7 @@ impl MailClient {
             tls_at_proxy: false,
             account: None,
             block_list_hits: OnceLock::new(),
+            client_name: OnceLock::new(),
         }
     }
 

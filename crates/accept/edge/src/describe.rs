@@ -16,8 +16,9 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         &[(
             "outcome",
             "`queued` if the message was stored in the queue, otherwise the reason why it was \
-             not: `author` (From address not allowed), `limit` (hourly limit), `dmarc`, `milter`, \
-              `options` (send options), `duplicate`, `key_conflict`, \
+             not: `author` (From address not allowed), `limit` (hourly limit), `envelope` (rewritten \
+             addresses), `dmarc`, `milter`, \
+              `options` (send options), `header` (rewriting), `duplicate`, `key_conflict`, \
               `discarded` (by a milter), `memory` (none free), `full` (queue disks), \
               `unreachable` (queue), `unknown` (no answer from the queue), `stale` (clocks \
               differ), `upload_gone` (upload timed out), or an internal error: `conflict`, \
@@ -37,6 +38,16 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
             ("answer", "`listed`, `not_listed`, `unanswered`, `broken`"),
         ],
         "DNS block list lookups of client addresses. `broken`: the list failed its test queries or returned an error code. Clients are not rejected on `broken` or `unanswered`; see the log for the cause.",
+    ),
+    (
+        "postroad_srs_addresses_total",
+        &[(
+            "outcome",
+            "`rewritten`, `too_long`, `withheld`, `returned`, `forged`, `expired`",
+        )],
+        "SRS addresses. `rewritten`, `too_long` and `withheld` count the forwarded recipients \
+         whose sender was rewritten, could not be, or was not because From may be forged. The \
+         others count recipients that are SRS addresses.",
     ),
     (
         "postroad_forged_results_total",
@@ -77,7 +88,7 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
                 "`accept`, `hold`, `reject`, `defer`, `discard`, `failed`",
             ),
         ],
-        "Messages passed to a milter, by verdict. `failed`: the milter gave no valid response in time, and its `onFailure` action was applied.",
+        "Messages passed to a milter, by verdict. A refusal of one recipient is not counted here. `failed`: the milter gave no valid response in time, and its `onFailure` action was applied.",
     ),
     (
         "postroad_proxy_headers_missing_total",

@@ -16,7 +16,8 @@
 //! acceptance.rs ─┬─► acceptance/envelope.rs ──► the policy crate: authorization
 //!                ├─► call_forward.rs ──► the domain's mail servers: recipient checks
 //!                ├─► acceptance/options.rs: labels, idempotency key, send time
-//!                ├─► acceptance/checks.rs ──► block_lists.rs, the auth crate, milters.rs
+//!                ├─► acceptance/checks.rs ──► block_lists.rs, the auth crate
+//!                ├─► acceptance/milters.rs ──► milters.rs, the milter crate
 //!                └─► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
 //! ```
 //!
@@ -59,6 +60,7 @@ mod milters;
 mod node;
 mod outages;
 mod permit;
+pub mod preview;
 mod proxy;
 mod quota;
 mod ready;
@@ -67,6 +69,7 @@ mod shard_runs;
 mod tls;
 
 pub use crate::http::HttpApi;
+pub use acceptance::{LocalMessage, LocalSubmitter};
 pub use append::CHUNK_BYTES_MAX;
 pub use certificates::{CERTIFICATE_PAIRS_MAX, CertificateError, Certificates};
 pub use chunk_sizes::CHUNKS_PER_MESSAGE_MAX;
@@ -185,6 +188,7 @@ pub fn start(
         logins: PasswordChecker::new(),
         hourly_limits: Mutex::default(),
         option_support: Default::default(),
+        srs_key: Default::default(),
         config,
         tls,
         appender,
@@ -259,6 +263,12 @@ impl EdgeHandle {
             state: self.http.clone(),
             sessions: self.sessions.clone(),
         }
+    }
+
+    /// Returns a handle through which this process submits the mail of local users.
+    pub fn local_submitter(&self) -> LocalSubmitter {
+        let node = self.node.clone();
+        LocalSubmitter { node }
     }
 
     /// Waits for the shutdown signal and then for all sessions to end. A message in progress still

@@ -44,6 +44,9 @@ pub(crate) struct SmtpSessionHandler {
     /// Maximum message size in bytes.
     message_bytes_max: u64,
     transaction: MailTransaction,
+    /// The HELO name in the current transaction. It is a copy, because a decision that uses it may
+    /// also take replies from `smtp`.
+    helo: String,
     input: BytesMut,
     /// Pending replies. Replies to pipelined commands are sent in one write (RFC 2920 section 3.2).
     output: Vec<u8>,
@@ -96,6 +99,7 @@ impl SmtpSessionHandler {
             smtp,
             message_bytes_max,
             transaction: MailTransaction::default(),
+            helo: String::new(),
             input: BytesMut::new(),
             output: Vec::new(),
             received_input: false,
@@ -285,6 +289,20 @@ impl SmtpSessionHandler {
         };
         timeout(CLIENT_CLOSE_TIMEOUT, rest).await.unwrap_or(Ok(()))
     }
+}
+
+/// Sends the replies to earlier pipelined commands while `smtp` waits for a slow decision. It would
+/// otherwise hold them back until the end of the group.
+async fn write_held_replies(
+    smtp: &mut Session,
+    socket: &mut Transport,
+    output: &mut Vec<u8>,
+) -> io::Result<()> {
+    // A question is the last output until it is answered, so only replies can follow.
+    while let Output::Write(bytes) = smtp.drain() {
+        output.extend_from_slice(&bytes);
+    }
+    write_replies(socket, output).await
 }
 
 /// Sends the pending replies in `output`.

@@ -6,9 +6,12 @@
 //!   offered, which account a token belongs to, and whether the account may log in.
 //! * **HTTP requests** ([`may_send_key`], [`authenticate_http_bearer`],
 //!   [`authenticate_access_key`]): the same for API keys.
-//! * **MAIL** ([`check_sender`]): whether the client may use the sender address.
+//! * **MAIL** ([`default_domain`], [`check_sender`], [`rewrite_sender`]): whether the client may use
+//!   the sender address, and what it is rewritten to.
 //! * **RCPT** ([`admit_feedback_recipient()`], [`authorize_recipient`], [`check_source_routing`],
-//!   [`check_recipient_or_get_targets`]): whether the recipient is accepted, and for which tenant.
+//!   [`expand_recipient`]): whether the recipient is accepted, for which tenant, and which
+//!   addresses are queued for it ([`QueuedRecipients`]).
+//! * **End of the header** ([`rewrite_header`]): default domain, sender maps and header rules.
 //! * **End of content** ([`check_authors`], [`check_dmarc()`], [`effective_priority`]): whether the
 //!   client may use the author addresses, DMARC enforcement, and message priority.
 //! * **Between tenants** ([`is_external_to`], [`is_authorized_for_authors`],
@@ -35,11 +38,17 @@ mod account;
 mod api_key;
 mod authentication;
 mod bearer;
+mod expansion;
 mod failed_logins;
 mod feedback;
+mod forwarding;
+mod header;
 mod hourly;
+mod queued;
 mod recent;
 mod relay;
+mod sender;
+mod srs;
 mod tenants;
 mod verdict;
 
@@ -52,14 +61,27 @@ pub use api_key::{
 };
 pub use authentication::{DmarcDisposition, RecipientDmarcModes, check_dmarc};
 pub use bearer::{authenticate_bearer, looks_like_jwt};
+pub use expansion::{
+    ALIAS_DEPTH_MAX, EXPANDED_ADDRESSES_MAX, Expansion, admit_added_recipient, expand_recipient,
+    expand_sender_archive, expand_to_target,
+};
 pub use failed_logins::FailedLoginTracker;
 pub use feedback::admit_feedback_recipient;
+pub use forwarding::{
+    ForwardingPlan, is_srs_recipient, plan_forwarding, resolve_srs_recipient, tenant_sending_from,
+};
+pub use header::{HeaderRewriteInput, RewrittenHeader, rewrite_header};
 pub use hourly::{HourlyQuota, HourlyQuotaTracker, hourly_quota_for_sender, network_quota};
+pub use queued::{QueuedRecipient, QueuedRecipients, hourly_count};
 pub use recent::ExpiringLruCache;
 pub use relay::{
     RecipientCheckInput, authorize_recipient, check_recipient_or_get_targets, check_source_routing,
-    may_relay,
+    may_relay, submitter_admission,
 };
+pub use sender::{
+    NO_DEFAULT_DOMAIN, default_domain, may_send_as, rewrite_sender, rewriting_submitter,
+};
+pub use srs::{SrsError, SrsKey};
 pub use tenants::{
     is_authorized_for_authors, is_external_to, null_sender_principal, reassign_to_principal,
 };
@@ -131,9 +153,12 @@ pub fn check_authors(
 /// Any client may lower the priority. Only submitters may exceed 0 (RFC 6710 section 4.1), and only
 /// for their own tenant's mail. A message has one priority, so a single recipient without a
 /// principal lowers it for all.
-pub fn effective_priority(requested: i8, admissions: &[RecipientAdmission]) -> i8 {
+pub fn effective_priority<'a>(
+    requested: i8,
+    admissions: impl IntoIterator<Item = &'a RecipientAdmission>,
+) -> i8 {
     let is_own = |admission: &RecipientAdmission| admission.principal.is_some();
-    if requested <= 0 || admissions.iter().all(is_own) {
+    if requested <= 0 || admissions.into_iter().all(is_own) {
         requested
     } else {
         0

@@ -202,10 +202,10 @@ impl QueuedRecipients {
         index.duplicates.push(recipient);
     }
 
-    /// Removes what was queued for the recipient `given`, except addresses that another recipient
-    /// also leads to. Archive copies stay. Returns false if there is no such recipient.
-    pub fn remove(&mut self, given: &Mailbox) -> bool {
-        let is_kept = |one: &QueuedRecipient| one.is_archive || one.given != *given;
+    /// Removes what was queued for the given recipients that match, except addresses that another
+    /// recipient also leads to. Archive copies stay. Returns false if none matches.
+    pub fn remove(&mut self, matches: impl Fn(&Mailbox) -> bool) -> bool {
+        let is_kept = |one: &QueuedRecipient| one.is_archive || !matches(&one.given);
         let Some(index) = &mut self.index else {
             let count = self.queued.len();
             self.queued.retain(is_kept);
@@ -220,6 +220,14 @@ impl QueuedRecipients {
             .chain(duplicates);
         all.filter(is_kept).for_each(|one| self.push(one));
         true
+    }
+
+    /// Returns the number of recipients that count against the submitter's hourly limit.
+    pub fn hourly_count(&self) -> usize {
+        match self.index {
+            Some(_) => hourly_count(&self.queued),
+            None => self.queued.len(),
+        }
     }
 
     /// Returns true if a recipient other than an archive is left.
@@ -263,6 +271,18 @@ impl QueuedRecipients {
             }
         }
     }
+}
+
+/// Counts recipients for the submitter's hourly limit. Another tenant's alias counts once and its
+/// archive not at all, or that tenant could use up the limit.
+pub fn hourly_count<'a>(recipients: impl IntoIterator<Item = &'a QueuedRecipient>) -> usize {
+    // The targets of one alias are adjacent.
+    let mut previous_alias = None;
+    let counts = |one: &&'a QueuedRecipient| {
+        let is_own = one.admission.principal.is_some() || one.forwarded_by.is_none();
+        is_own || (!one.is_archive && previous_alias.replace(&one.original) != Some(&one.original))
+    };
+    recipients.into_iter().filter(counts).count()
 }
 
 /// Returns NOTIFY for all targets of an alias but the first. Only one target reports success, so

@@ -12,8 +12,12 @@ mod account;
 mod api_key;
 mod authentication;
 mod bearer;
+mod expansion;
+mod header;
 mod priorities;
 mod relay;
+mod sender;
+mod srs;
 
 const TWO_TENANT_CONFIG: &str = "\
 apiVersion: postroad.dev/v1alpha1

@@ -10,6 +10,7 @@ use sasl::ScramVerifier;
 use crate::account::normalize_username;
 use crate::account_claims::SenderDomainOwners;
 use crate::addresses::AddressPattern;
+use crate::alias_loader::AliasSource;
 use crate::ca_bundle::CaBundle;
 use crate::catalog::Catalog;
 use crate::delivery_settings::DeliverySettings;
@@ -19,6 +20,7 @@ use crate::edge_settings::EdgeSettings;
 use crate::encode::{self, AccountSecret, FieldError, ResourceSource};
 use crate::error::{ConfigDiagnostic, InvalidResourcesError};
 use crate::hostname::parse_hostname;
+use crate::kind::relay_domain::encode_tables::encode_inline_table_parts;
 use crate::kind::{
     DEFAULT_NAMESPACE, DkimMode, DomainOwnership, PacingSpec, RelayClusterSpec, RelayDomainSpec,
     SmartHostSpec, SubmissionAccountSpec,
@@ -49,6 +51,9 @@ pub struct CompiledResources {
     pub credentials: Vec<SmartHostCredentialFile>,
     /// CA bundles whose files must be read, deduplicated.
     pub ca_files: Vec<CaBundleFile>,
+    /// Domains whose alias files must be read. Mail to them is deferred until
+    /// [`crate::AliasLoader`] has completed their documents.
+    pub alias_sources: Vec<AliasSource>,
     /// Accounts whose passwords are in files. They cannot log in until
     /// [`encode::encode_submission_account`] re-encodes their documents with password verifiers.
     pub accounts: Vec<AccountPasswordFile>,
@@ -438,6 +443,11 @@ impl<'a> ResourceCompiler<'a> {
         self.compiled
             .documents
             .extend(record_field_errors(&mut self.problems, location, compiled));
+        let id = document.resource_id();
+        let parts = encode_inline_table_parts(id, spec);
+        self.compiled.documents.extend(parts);
+        let aliases = AliasSource::of_domain(id, spec);
+        self.compiled.alias_sources.extend(aliases);
         for refusal in self.access_violations(document, spec) {
             self.problems
                 .push(location.problem_at_field(refusal.field_path(), refusal.to_string()));

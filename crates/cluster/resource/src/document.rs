@@ -12,9 +12,11 @@ use bytes::Bytes;
 
 mod bodies;
 mod pacing;
+mod rewriting;
 
 pub use bodies::*;
 pub use pacing::*;
+pub use rewriting::*;
 
 /// Maximum length in bytes of a `Kind/namespace/name` key: three Kubernetes names of 63 bytes, or
 /// 128 for a DkimKey's name.
@@ -39,6 +41,9 @@ pub enum DocumentAudience {
 /// The kind of a document, which is the first part of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DocumentKind {
+    /// The body is a part of the text of an [`AddressTableBody`]. This kind sorts first, so that a
+    /// table's parts are written before the domain that lists them.
+    AddressTable,
     /// The body is a [`ClusterBody`].
     RelayCluster,
     /// The body is a [`DomainBody`].
@@ -77,6 +82,7 @@ impl fmt::Display for DocumentKind {
             DocumentKind::EventSink => "EventSink",
             DocumentKind::SinkSecret => "SinkSecret",
             DocumentKind::CaBundle => "CaBundle",
+            DocumentKind::AddressTable => "AddressTable",
         })
     }
 }
@@ -137,6 +143,7 @@ impl FromStr for DocumentKey {
             Some("EventSink") => DocumentKind::EventSink,
             Some("SinkSecret") => DocumentKind::SinkSecret,
             Some("CaBundle") => DocumentKind::CaBundle,
+            Some("AddressTable") => DocumentKind::AddressTable,
             _ => return Err(DocumentKeyError::UnknownKind(text.into())),
         };
         match (parts.next(), parts.next()) {

@@ -22,7 +22,10 @@
 mod account;
 mod account_claims;
 mod address_scope;
+mod address_table;
 mod addresses;
+mod alias_file;
+mod alias_loader;
 mod applied_pool;
 mod ca_bundle;
 mod catalog;
@@ -37,6 +40,8 @@ mod edge_settings;
 pub mod encode;
 mod error;
 mod filters;
+mod forwarding_domain;
+mod header_rule;
 mod hostname;
 mod kind;
 mod known_names;
@@ -53,6 +58,7 @@ mod reply_text;
 mod requirement;
 mod retired;
 mod return_path;
+mod rewriting;
 mod route;
 #[cfg(feature = "kube")]
 mod schema;
@@ -72,7 +78,14 @@ mod yaml_tree;
 pub use account::Account;
 pub use account_claims::{AccountCandidate, AccountRefusal, SenderDomainOwners, validate_accounts};
 pub use address_scope::{AddressScope, ForbiddenAddress, address_scope, check_next_hop};
+pub use address_table::{
+    ALIAS_TARGETS_MAX, AddressLookupError, AliasTable, SenderMap, SenderPlace, domain_of_table_part,
+};
 pub use addresses::{AddressPattern, AddressPatternError};
+pub use alias_file::{
+    AliasLine, AliasLineError, AliasProblem, decode_alias_file, parse_alias_file,
+};
+pub use alias_loader::{AliasFile, AliasFileBudget, AliasLoader, AliasReport, AliasSource};
 pub use ca_bundle::{CA_BUNDLE_FILE_NAME, CaBundle, CaBundleError, read_ca_bundle};
 pub use catalog::{Catalog, DkimSettings, InboundDomainSettings, NetworkPrincipal, RetrySchedule};
 pub use compile::{
@@ -90,8 +103,13 @@ pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains};
 pub use edge_settings::{EdgeSettings, HttpSettings, ListenerSettings, TrustedProxyNetworks};
 pub use error::{ConfigDiagnostic, InvalidResourcesError};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
+pub use forwarding_domain::{AUTHORIZED_AUTHOR_FIELD, SealObstacle};
+pub use header_rule::HeaderRule;
 pub use hostname::{
     EffectiveHostname, HostnameCandidates, HostnameError, ProcessHostnames, parse_hostname,
+};
+pub use kind::relay_domain::encode_tables::{
+    INLINE_ENTRIES_MAX, TableError, encode_inline_table_parts, set_alias_table,
 };
 pub use kind::*;
 pub use known_names::DeclaredNames;
@@ -108,6 +126,7 @@ pub use requirement::{edge_pool_for_older_nodes, pool_for_older_nodes};
 pub use retired::{
     RETIREMENT_GRACE_MS, RetireDomainError, RetiredDomain, domain_of_key, retire_domain_document,
 };
+pub use rewriting::{AddressTarget, AddressTargetError, DomainAliases, SenderRules};
 pub use route::{OAuthClient, Route, SmartHost, SmartHostLimits, SmartHostLogin};
 #[cfg(feature = "kube")]
 pub use schema::{crds, strip_nulls};

@@ -96,6 +96,9 @@ pub fn retire_domain_document(
         outbound: None,
         retired: Some(retired),
         requirement: None,
+        aliases: None,
+        alias_table: None,
+        sender_table: None,
     };
     Ok(RetiredDomain {
         tenant: body.tenant.clone(),

@@ -191,6 +191,18 @@ table! {
     unknown_recipient = 550 (5, 1, 1) "no such recipient",
         "The address is not one of the domain's valid recipients.",
         "Correct the address, or add it to `inbound.recipients` in the RelayDomain: see [configuration](../guides/configuration.md).";
+    /// Aliases lead back to one another, or are nested too deeply (RFC 3463 3.5, X.4.6).
+    alias_loop = 550 (5, 4, 6) "the recipient's aliases form a loop",
+        "The recipient is an alias that leads back to itself through other aliases, or through more than 100 levels of them.",
+        "Correct the [aliases](../guides/aliases.md). The edge node's log names the alias.";
+    /// An alias has more addresses than one message can have (RFC 3463 3.6, X.5.3).
+    alias_too_large = 550 (5, 5, 3) "the recipient is an alias for too many addresses",
+        "The recipient expands to more than 1,000 addresses, or to more bytes of addresses than one message can store.",
+        "Split the [alias](../guides/aliases.md), or use a mailing list server.";
+    /// Aliases or a sender map apply, but cannot be used yet.
+    rewriting_unavailable = 451 (4, 3, 0) "address rewriting is not available, try again later",
+        "The edge node has not received all of a domain's aliases or sender map yet, or the queue's storage format is too old for rewritten addresses.",
+        "Clients retry. If the error persists, the edge node's log has the cause; `postroad upgrade` shows what an upgrade is waiting for.";
     /// The transaction exceeds the recipient limit (RFC 5321 4.5.3.1.10).
     too_many_recipients = 452 (4, 5, 3) "too many recipients, send the rest in another transaction",
         "The transaction has reached the recipient limit.",
@@ -252,7 +264,7 @@ table! {
     /// The account may not use the author address in From. Sent after the content.
     author_not_owned = 550 (5, 7, 1) "From header address rejected",
         "The From or Sender header contains an address that the account may not send from, or [is ambiguous](../design/submission.md#the-author-of-an-accounts-mail).",
-        "Use one of the account's addresses in From, or add the address or its domain to `senders` in the SubmissionAccount.";
+        "Use one of the account's addresses in From, or add the address or its domain to `senders` in the SubmissionAccount. For a From in someone else's domain, set `sendOnBehalf`. If the reply names a sender map or a header rule, correct it in the RelayDomain.";
     /// The account has changed since login (RFC 5321 3.8).
     account_changed = 421 (4, 7, 0) "account settings changed, reconnect and log in again",
         "The account was changed, suspended or deleted after the client had logged in.",

@@ -23,6 +23,7 @@ pub mod dkim;
 pub mod dns;
 pub mod get;
 pub mod history;
+pub mod import;
 pub mod init;
 pub mod item;
 pub mod key_files;

@@ -22,6 +22,7 @@ mod doctor;
 mod edge;
 mod filter;
 pub mod history;
+mod import;
 mod inbox;
 mod init;
 mod kubectl;
@@ -30,6 +31,7 @@ mod moment;
 mod node;
 pub mod pacing;
 mod queue;
+mod sendmail;
 mod sink;
 pub mod suppress;
 mod tls;
@@ -53,6 +55,7 @@ pub use dkim::{DEFAULT_DKIM_SELECTOR, DkimCommand, KeyAlgorithm};
 pub use doctor::Doctor;
 pub use edge::Edge;
 pub use filter::{Filter, MessageSelector};
+pub use import::{ImportCommand, ImportPostfix};
 pub use inbox::Inbox;
 pub use init::{Init, Provider};
 pub use kubectl::{Bundle, Kube};
@@ -60,6 +63,7 @@ pub use log::LogAddresses;
 pub use moment::TimeArgument;
 pub use node::{AdminListen, ClientNode, MailName, NameServers};
 pub use queue::{Disk, InitialClusterState, Queue, QueueNode};
+pub use sendmail::{Sendmail, SpoolFlag};
 pub use sink::{DeadLetters, SinkCommand, SinkName};
 pub use tls::MailTls;
 pub use up::{DEFAULT_DATA_DIR, SmartHostRelay, Up};
@@ -109,6 +113,9 @@ pub enum Command {
     Up(Up),
     /// Create an initial configuration with a DKIM key and an account, interactively or from flags
     Init(Init),
+    /// Convert the configuration of another mail server
+    #[command(subcommand)]
+    Import(ImportCommand),
     /// Run an edge node, which accepts mail over SMTP and HTTP
     Edge(Edge),
     /// Run a queue node, or inspect and manage queued mail
@@ -153,6 +160,8 @@ pub enum Command {
     Sink(SinkCommand),
     /// Send a test message
     Send(Send),
+    /// Send mail from standard input, like the traditional sendmail command
+    Sendmail(Sendmail),
     /// Create and manage the accounts that applications log in with
     #[command(subcommand)]
     Account(AccountCommand),
@@ -173,7 +182,7 @@ pub enum Command {
     /// Collect the logs, status and resources of a relay on Kubernetes for a bug report, excluding
     /// email addresses and keys
     Bundle(Bundle),
-    /// Validate a configuration directory without applying it
+    /// Validate a configuration directory, or show what it would do with a message
     Check(Check),
     /// Generate certificates for the nodes of a cluster
     #[command(subcommand)]

@@ -15,12 +15,13 @@ use policy::{DmarcDisposition, PolicyResult, RecipientDmarcModes};
 use resource::Catalog;
 use smtp::server::CommitRequest;
 
+use super::milters::FilterInput;
+use super::srs::UnprovenAuthors;
 use super::{MailClient, MailTransaction, MessageRefusal, RefusedPart};
 use crate::append::IncomingMessage;
 use crate::block_lists::BlockListHit;
 use crate::inspect::{InspectionPlan, MessageInspection};
 use crate::log::MessageCheckResults;
-use crate::{forged_results, milters};
 
 /// Why a message does not go to the queue.
 pub(super) enum NotQueuedReason {
@@ -33,7 +34,7 @@ pub(super) enum NotQueuedReason {
 impl MailClient {
     /// Returns the client's address for SPF and block lists, or `None` if only a proxy's address is
     /// known.
-    fn address_for_checks(&self) -> Option<IpAddr> {
+    pub(super) fn address_for_checks(&self) -> Option<IpAddr> {
         self.peer.address_for_limits(self.node.address_source())
     }
 
@@ -131,10 +132,14 @@ impl MailClient {
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
             .map_err(refused(RefusedPart::Message, "limit"))?;
         if let Some(inspection) = &mut incoming.inspection
-            && authors
-                .is_ok_and(|authors| policy::is_authorized_for_authors(&catalog, &client, authors))
+            && let Ok(authors) = authors
+            && policy::is_authorized_for_authors(&catalog, &client, authors)
         {
             inspection.plan.verification = None;
+            let author = authors.from.first();
+            let field =
+                author.and_then(|it| Self::author_field_if_forwarded(&catalog, transaction, it));
+            inspection.plan.own_fields.extend(field);
         }
         Ok(())
     }
@@ -151,7 +156,7 @@ impl MailClient {
             .edge_settings()
             .unwrap_or(&self.node.config.settings);
         let submits = transaction.is_submission;
-        let milters = milters::applicable_milters(&settings.milters, submits);
+        let has_milters = transaction.milters.is_running();
         // Also strip forged `Authentication-Results` from submitted mail to inbound domains,
         // because their servers trust our authserv-id regardless of the sender.
         let is_inbound = |to: &Mailbox| {
@@ -159,8 +164,13 @@ impl MailClient {
                 .inbound_settings_for(to.destination().as_str())
                 .is_some()
         };
-        let removes_forged = !submits || envelope.recipients.iter().any(is_inbound);
-        if !removes_forged && milters.is_empty() {
+        let removes_forged = !submits
+            || envelope.recipients.iter().any(is_inbound)
+            || (transaction.recipients.iter())
+                .any(|it| (it.original.is_some() || it.is_archive) && is_inbound(&it.mailbox))
+            // The archive of null-sender mail is known only after the content.
+            || (transaction.given_sender().is_none() && catalog.has_sender_rules());
+        if !removes_forged && !has_milters {
             return None;
         }
         let id = settings.authentication_id.as_ref();
@@ -168,12 +178,12 @@ impl MailClient {
             authserv_id: Arc::clone(id.unwrap_or(&self.hostname)),
             removes_forged_results: removes_forged,
             verification: transaction.verification.take(),
-            block_list_fields: self
+            own_fields: self
                 .applicable_block_list_hits(submits)
                 .iter()
                 .map(BlockListHit::header_field)
                 .collect(),
-            milters,
+            has_milters,
         })
     }
 
@@ -189,7 +199,7 @@ impl MailClient {
     pub(super) async fn verify_and_run_milters(
         &self,
         inspection: MessageInspection,
-        transaction: &MailTransaction,
+        transaction: &mut MailTransaction,
         incoming: &mut IncomingMessage,
         commit: &mut CommitRequest,
         findings: &mut MessageCheckResults,
@@ -207,7 +217,7 @@ impl MailClient {
             .applicable_block_list_hits(transaction.is_submission)
             .first();
         findings.block_list = listed.map(|listed| listed.name.clone());
-        let (mut fields, mut client_name) = (plan.block_list_fields, None);
+        let mut fields = plan.own_fields;
         if let Some(verification) = plan.verification {
             let began = Instant::now();
             let results = verification.finish().await;
@@ -223,76 +233,24 @@ impl MailClient {
                 incoming.suppress_dsns();
             }
             fields.insert_str(0, &results.to_header_field(&plan.authserv_id));
-            client_name = results.iprev.name;
+            transaction.unproven_authors = UnprovenAuthors::new(results.dmarc);
         }
         // Take the content but keep `held` alive, so that the content counts against the memory
         // budget until it has been forwarded to the queue.
         let content = held.as_mut().map(|held| std::mem::take(&mut held.content));
-        let mut content = content.unwrap_or_default();
-        if plan.milters.is_empty() {
+        let content = content.unwrap_or_default();
+        let Some(chain) = transaction.milters.take() else {
             incoming.prepend_header_fields(fields.as_bytes());
             incoming.buffer_content(&content).await;
             return Ok(());
-        }
-
-        let unreachable = || NotQueuedReason::Refused(Reply::queue_unreachable(), "unreachable");
-        let id = incoming.assign_id().await.ok_or_else(unreachable)?.id;
-        content.reserve_exact(fields.len());
-        content.splice(..0, fields.bytes());
-        let session = milter::SessionInfo {
-            hostname: &self.hostname,
-            listener: &self.listener.name,
-            queue_id: &id.to_string(),
-            client: self.peer.client,
-            client_name: client_name.as_deref(),
-            helo: incoming.helo(),
-            tls: self.tls.as_ref().map(|tls| (tls.version, &*tls.cipher)),
-            login: self
-                .account
-                .as_ref()
-                .map(|account| (&*account.username, "")),
-            envelope: &commit.envelope,
         };
-        let (milters, bytes_max) = (&self.node.milters, incoming.message_bytes_max);
-        let filtered = milters.run_chain(&plan.milters, &session, content.into(), bytes_max);
-        let filtered = filtered.await;
-        let decisive = filtered
-            .runs
-            .iter()
-            .rfind(|run| run.metric_label() != "accept");
-        findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.metric_label()));
-        match filtered.verdict {
-            milter::Verdict::Accept => {}
-            milter::Verdict::Refuse(reply) => {
-                return Err(NotQueuedReason::Refused(reply, "milter"));
-            }
-            milter::Verdict::Discard => return Err(NotQueuedReason::Discarded(id)),
-            milter::Verdict::Hold(_) if !incoming.supports_split_messages() => {
-                return Err(NotQueuedReason::Refused(Reply::cannot_hold(), "milter"));
-            }
-            milter::Verdict::Hold(reason) => {
-                let recipients = transaction.admissions.len();
-                incoming.mark_for_hold(
-                    transaction
-                        .recipient_budget
-                        .truncate_hold_reason(&reason, recipients),
-                );
-                findings.hold_reason = Some(reason);
-            }
-        }
-        let (header, body) = (filtered.message.header(), filtered.message.body());
-        let rest = milters::strip_own_fields(header, fields.as_bytes());
-        if rest.is_some() {
-            incoming.prepend_header_fields(fields.as_bytes());
-        }
-        let header = rest.as_deref().unwrap_or(&header[..]);
-        commit.header = forged_results::summarize_header(header);
-        if filtered.changed {
-            commit.eight_bit = !header.is_ascii() || !body.is_ascii();
-        }
-        incoming.buffer_content(header).await;
-        incoming.buffer_content(body).await;
-        Ok(())
+        let own_fields = &fields;
+        let input = FilterInput {
+            own_fields,
+            content,
+        };
+        self.check_content_with_milters(*chain, input, transaction, incoming, commit, findings)
+            .await
     }
 }
 

@@ -1,9 +1,11 @@
 //! Changes to the envelope: default domains, alias targets, and what filters add or remove. The
 //! decisions are the `policy` crate's.
 
+use std::collections::HashSet;
 use std::pin::{Pin, pin};
 
 use futures::future::{FutureExt, maybe_done};
+use message::author::AuthorAddresses;
 use message::{Domain, Mailbox, RecipientDsnParams, Reply, ReversePath};
 use policy::{Expansion, PolicyResult, QueuedRecipient, Refusal};
 use resource::Catalog;
@@ -106,14 +108,19 @@ impl MailClient {
         &self,
         catalog: &Catalog,
         transaction: &mut MailTransaction,
-        author: &Mailbox,
+        authors: &AuthorAddresses,
     ) -> PolicyResult {
         let Some(submitter) = &transaction.submitter else {
             return Ok(());
         };
-        let Some(copy) = policy::expand_sender_archive(catalog, submitter, author)? else {
+        let client = self.policy_context();
+        let Some(copy) = policy::expand_sender_archive(catalog, &client, submitter, authors)?
+        else {
             return Ok(());
         };
+        for (target, refusal) in &copy.skipped {
+            self.logger().alias_target_skipped(target, refusal);
+        }
         if !self.node.appender.supports_split_messages() {
             return Err(upgrade_needed());
         }
@@ -135,22 +142,13 @@ impl MailTransaction {
         sender.unwrap_or(&ReversePath::Null)
     }
 
-    /// Replaces the sender at a filter's request. The message stays with its tenant.
-    pub(super) fn change_sender(&mut self, sender: ReversePath) {
-        let is_changed = self.return_path.as_ref() != Some(&sender);
-        self.rewritten_sender = is_changed.then_some(sender);
-    }
-
-    /// Removes the recipient `given` at a filter's request. Returns false if there is none.
-    pub(super) fn remove_recipient(&mut self, given: &Mailbox) -> bool {
-        let first = self.recipients.first().map(|it| it.admission.clone());
-        self.removed_admission = self.removed_admission.take().or(first);
-        let is_removed = self.recipients.remove(given);
-        if is_removed {
+    /// Removes the recipients `given` at a filter's request.
+    pub(super) fn remove_recipients(&mut self, given: &HashSet<Mailbox>) {
+        self.removed_admission = self.recipients.first().map(|it| it.admission.clone());
+        if self.recipients.remove(|one| given.contains(one)) {
             // Fewer recipients fit where more did.
             let _ = self.recipient_budget.try_replace(&self.recipients);
         }
-        is_removed
     }
 }
 

@@ -12,13 +12,13 @@ use policy::Refusal;
 use smtp::command::UNKNOWN_HELO_NAME;
 use smtp::server::{Rejection, SubmittedContent};
 
+use super::milters::TransactionMilters;
 use super::{
     MailClient, MailTransaction, MessageOutcome, MessageRefusal, RefusedPart, SendOptions,
 };
 use crate::append::{CHUNK_BYTES_MAX, IncomingMessage, QueueAppender};
 use crate::buffer_budget::BufferBudget;
 use crate::memory::MemoryBudget;
-use crate::milters;
 use crate::quota::QuotaReservation;
 
 /// How long each call to the queue waits for a leader. It covers many elections, and ends before
@@ -80,7 +80,7 @@ impl MailClient {
 
     /// Returns how many bytes [`MailClient::send`] allocates for content of this size.
     pub fn send_memory_bytes(&self, content_bytes: usize) -> usize {
-        let applicable = milters::applicable_milters(&self.node.settings().milters, true);
+        let applicable = self.node.applicable_milters(true);
         let is_streamed = applicable.is_empty() && self.node.appender.supports_split_messages();
         let whole_copy = if is_streamed { 0 } else { content_bytes };
         CHUNK_COPIES_MAX * content_bytes.min(CHUNK_BYTES_MAX) + whole_copy
@@ -89,7 +89,8 @@ impl MailClient {
     /// Checks the envelope of a streamed message of unknown size. The upload reserves its own
     /// memory, so the caller must hold no reservation.
     pub async fn begin_upload(&self, submission: Submission) -> Result<Upload<'_>, MessageRefusal> {
-        self.begin(submission, self.node.appender.clone(), 0).await
+        let (appender, milters) = (self.node.appender.clone(), TransactionMilters::NotStarted);
+        self.begin(submission, appender, 0, milters).await
     }
 
     /// Starts checking the messages of one request. Drop the result before sending them, or their
@@ -108,13 +109,19 @@ impl MailClient {
         submission: Submission,
         content_bytes: u64,
     ) -> Result<Upload<'_>, MessageRefusal> {
+        let (appender, milters) = (self.unlimited_appender(), TransactionMilters::NotStarted);
+        self.begin(submission, appender, content_bytes, milters)
+            .await
+    }
+
+    /// Returns an appender that reserves no memory.
+    fn unlimited_appender(&self) -> QueueAppender {
         let unlimited = MemoryBudget::new(usize::MAX);
-        let appender = QueueAppender {
+        QueueAppender {
             buffer_budget: BufferBudget::new(&unlimited),
             memory: unlimited,
             ..self.node.appender.clone()
-        };
-        self.begin(submission, appender, content_bytes).await
+        }
     }
 
     /// Checks the envelope and starts the content, which has at least `known_bytes` bytes.
@@ -123,6 +130,7 @@ impl MailClient {
         submission: Submission,
         mut appender: QueueAppender,
         known_bytes: u64,
+        milters: TransactionMilters,
     ) -> Result<Upload<'_>, MessageRefusal> {
         let sender = submission.return_path;
         let settings = self.node.settings();
@@ -144,6 +152,13 @@ impl MailClient {
         reached.map_err(|_| self.refuse_request(&sender, Reply::queue_unreachable()))?;
 
         let (mut envelope, no_dsn) = (Envelope::new(sender), RecipientDsnParams::default());
+        // As an SMTP client would, declare SMTPUTF8 only if an address needs it.
+        envelope.smtputf8 = !envelope.return_path.is_ascii()
+            || !submission.recipients.iter().all(Mailbox::is_ascii);
+        transaction.milters = milters;
+        let nothing = std::future::ready(());
+        self.start_milters(&mut transaction, &envelope, UNKNOWN_HELO_NAME, nothing)
+            .await?;
         for recipient in submission.recipients {
             if envelope.recipients.len() >= settings.recipients {
                 let limit = format!("the limit is {} per message", settings.recipients);
@@ -155,9 +170,6 @@ impl MailClient {
                 .await?;
             envelope.recipients.push(recipient);
         }
-        // As an SMTP client would, declare SMTPUTF8 only if an address needs it.
-        envelope.smtputf8 =
-            !envelope.return_path.is_ascii() || !envelope.recipients.iter().all(Mailbox::is_ascii);
         let protocol = ReceivedProtocol {
             http: true,
             tls: self.tls.is_some() || self.tls_at_proxy,
@@ -275,10 +287,11 @@ impl DryRun<'_> {
         submission: Submission,
         content: &[Bytes],
     ) -> Result<(), MessageRefusal> {
-        let mut upload = self
+        let (appender, bytes) = (self.client.unlimited_appender(), total_bytes(content));
+        let begun = self
             .client
-            .begin_reserved(submission, total_bytes(content))
-            .await?;
+            .begin(submission, appender, bytes, TransactionMilters::None);
+        let mut upload = begun.await?;
         let is_in_header = |transaction: &MailTransaction| {
             let incoming = transaction.incoming.as_ref();
             incoming.is_some_and(IncomingMessage::is_collecting_header)

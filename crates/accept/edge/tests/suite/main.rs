@@ -3,6 +3,7 @@
 mod accept;
 mod block_lists;
 mod cost;
+mod forwarding;
 mod greeting;
 mod http;
 mod logins;
@@ -11,6 +12,7 @@ mod priority;
 mod proxied;
 mod recipients;
 mod recipients_tls;
+mod rewriting;
 mod self_signed;
 mod send_options;
 mod spf;

@@ -260,15 +260,16 @@ fn removing_a_recipient_keeps_shared_targets_and_archive_copies() {
     assert_eq!(list.len(), 4);
     assert_eq!(archives(&list), "out@vault.example a*");
 
-    assert!(!list.remove(&mailbox("a@x.example")), "only as given");
-    assert!(list.remove(&mailbox("one@shop.example")));
-    assert!(list.remove(&mailbox("in@vault.example")));
+    let is = |text: &'static str| move |given: &Mailbox| *given == mailbox(text);
+    assert!(!list.remove(is("a@x.example")), "only as given");
+    assert!(list.remove(is("one@shop.example")));
+    assert!(list.remove(is("in@vault.example")));
     assert_eq!(archives(&list), "out@vault.example a*, in@vault.example a*");
     let left: Vec<_> = list.iter().filter(|it| !it.is_archive).collect();
     assert_eq!(describe(left.clone()), "b@x.example a*");
     assert_eq!(left[0].original, Some(mailbox("two@shop.example")));
 
-    assert!(list.remove(&mailbox("two@shop.example")) && !list.has_recipients());
+    assert!(list.remove(is("two@shop.example")) && !list.has_recipients());
     assert!(
         list.iter()
             .all(|it| it.dsn.notify == DsnNotifyFlags::parse("NEVER"))
@@ -293,5 +294,22 @@ fn an_alias_is_no_way_around_dmarc_enforcement() {
         let mut modes = RecipientDmarcModes::default();
         modes.add_alias(own, targets);
         assert_eq!(modes.enforces_dmarc(), enforces);
+    }
+}
+
+#[test]
+fn an_archive_in_another_tenants_domain_is_verified() {
+    for (archive, is_verified) in [("in@bank.example", true), ("in@own.example", false)] {
+        let shop = format!(
+            "domain: shop.example, outbound: {{networks: [10.1.0.0/16], archive: {archive}}}"
+        );
+        let catalog = domains(&[
+            ("a", &shop),
+            ("a", "domain: own.example, inbound: {}"),
+            ("b", "domain: bank.example, inbound: {}"),
+        ]);
+        let expansion = expand(&catalog, SHOP, "x@else.example", "").unwrap();
+        let is_target = expansion.inbound_targets.contains(&mailbox(archive));
+        assert_eq!(is_target, is_verified, "{archive}");
     }
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::PacingBody;
+use super::{AddressTableBody, AliasesBody, ForwardingBody, PacingBody, SenderRulesBody};
 
 /// The settings of a RelayCluster that nodes need.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -120,6 +120,15 @@ pub struct DomainBody {
     /// explicit ones.
     #[prost(message, optional, tag = "6")]
     pub requirement: Option<FeatureLevelRequirement>,
+    /// Present if the domain has alias entries or files.
+    #[prost(message, optional, tag = "7")]
+    pub alias_table: Option<AddressTableBody>,
+    /// Present if the domain has a sender map.
+    #[prost(message, optional, tag = "8")]
+    pub sender_table: Option<AddressTableBody>,
+    /// Present if the domain has aliases or a catch-all.
+    #[prost(message, optional, tag = "10")]
+    pub aliases: Option<AliasesBody>,
 }
 
 /// A resource field that older nodes would ignore, and the feature level that a node needs to
@@ -167,6 +176,12 @@ pub struct InboundBody {
     /// The DMARC verification mode: 0 Report, 1 Off, 2 Enforce.
     #[prost(uint32, tag = "4")]
     pub verification: u32,
+    /// The address that gets a copy of each message.
+    #[prost(string, optional, tag = "5")]
+    pub archive: Option<String>,
+    /// Present if the domain forwards mail.
+    #[prost(message, optional, tag = "6")]
+    pub forwarding: Option<ForwardingBody>,
 }
 
 /// Which addresses of a domain exist.
@@ -256,6 +271,9 @@ pub struct OutboundBody {
     /// The history keeps the subject of the domain's mail.
     #[prost(bool, tag = "10")]
     pub record_subject: bool,
+    /// Present if the domain changes or copies submitted mail.
+    #[prost(message, optional, tag = "11")]
+    pub sender_rules: Option<SenderRulesBody>,
 }
 
 impl OutboundBody {
@@ -396,6 +414,9 @@ pub struct AccountBody {
     /// API keys in their stored form, never the keys themselves.
     #[prost(string, repeated, tag = "9")]
     pub api_keys: Vec<String>,
+    /// The account may send with a From in a domain that the relay does not know.
+    #[prost(bool, tag = "10")]
+    pub send_on_behalf: bool,
 }
 
 /// The issuer of ServiceAccount tokens.

@@ -1,6 +1,7 @@
 //! Integration tests for resources: as files, as API server objects, and in combination.
 
 mod accounts;
+mod address_tables;
 mod ca_bundles;
 mod definitions;
 mod filters;
@@ -16,6 +17,7 @@ mod recipients;
 mod replies;
 mod requirements;
 mod retired;
+mod rewriting;
 mod sinks;
 mod smart_hosts;
 mod spelling;

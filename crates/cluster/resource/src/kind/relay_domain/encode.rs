@@ -1,6 +1,5 @@
 //! Validates a RelayDomain and encodes its acceptance and routing settings.
 
-use crate::address_table::encode_domain_tables;
 use crate::document::{
     DkimSigningBody, Document, DocumentAudience, DocumentKey, DocumentKind, DomainBody,
     FeatureLevelRequirement, HourlyLimitsBody, InboundBody, OutboundBody, RecipientCheckBody,
@@ -10,6 +9,7 @@ use crate::header_rule::HEADER_NAME_BYTES_MAX;
 use crate::kind::relay_domain::encode_rewriting::{
     encode_aliases, encode_archive, encode_forwarding, encode_sender_rules,
 };
+use crate::kind::relay_domain::encode_tables::encode_domain_tables;
 use crate::kind::{
     DEFAULT_MAIL_CLASS, DkimMode, HourlyLimits, InboundSpec, OnMissingKey, OutboundSpec,
     RecipientsMode, RelayDomainSpec, SmartHostAuth, TargetProtocol, TargetSpec, TargetTls,

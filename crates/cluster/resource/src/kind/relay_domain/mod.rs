@@ -2,6 +2,7 @@
 
 pub(crate) mod encode;
 pub(crate) mod encode_rewriting;
+pub(crate) mod encode_tables;
 pub(crate) mod rewriting;
 
 use serde::{Deserialize, Serialize};
