@@ -390,5 +390,9 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     }
     assert!(!process.wait_for_exit(WAIT_TIMEOUT).await.unwrap().success());
     let log = cluster.full_log(node).unwrap();
-    assert!(log.contains("the metadata store failed (Worker #"), "{log}");
+    // A table that was already being written runs out of space first. Then the reopening fails.
+    let is_cause = |line: &str| {
+        line.contains("the metadata store failed (") && line.contains("PermissionDenied")
+    };
+    assert!(log.lines().any(is_cause), "{log}");
 }
