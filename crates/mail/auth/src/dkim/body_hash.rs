@@ -2,12 +2,20 @@
 //! DKIM verification and ARC. One pass serves all signatures with the same canonicalization,
 //! whatever their `l=` lengths.
 
+use std::sync::LazyLock;
+
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use mail_auth::dkim::Canonicalization;
-use memchr::memchr;
+use memchr::memmem::Finder;
 
 /// Bytes buffered before hashing, because a hash call per line costs more than the copy.
 const HASH_BUFFER_BYTES: usize = 8 * 1024;
+/// Runs of at least this many bytes skip the buffer, because the copy costs more than a hash call.
+const UNBUFFERED_BYTES_MIN: usize = 1024;
+
+/// Relaxed canonicalization changes a line only where one of these occurs.
+static REDUCIBLE_WHITESPACE: LazyLock<[Finder<'static>; 3]> =
+    LazyLock::new(|| ["\t", "  ", " \r"].map(Finder::new));
 
 /// One hasher for each canonicalization that a message's signatures use.
 #[derive(Default)]
@@ -126,22 +134,60 @@ impl BodyHasher {
         }
     }
 
-    pub(super) fn push(&mut self, mut chunk: &[u8]) {
-        while !chunk.is_empty() {
+    /// Hashes each run that is already canonical in one piece, however many lines it has.
+    pub(super) fn push(&mut self, chunk: &[u8]) {
+        let is_relaxed = self.form == Canonicalization::Relaxed;
+        // The next match of each pattern. A search is repeated only after its match was passed,
+        // which keeps the time linear.
+        let mut matches = [None; 3];
+        let mut at = self.skip_to_content(chunk);
+        while at < chunk.len() {
+            let mut end = chunk.len();
+            if is_relaxed {
+                for (next, finder) in matches.iter_mut().zip(&*REDUCIBLE_WHITESPACE) {
+                    let position = next.filter(|position| *position >= at).unwrap_or_else(|| {
+                        let found = finder.find(&chunk[at..]);
+                        found.map_or(chunk.len(), |found| at + found)
+                    });
+                    *next = Some(position);
+                    end = end.min(position);
+                }
+            }
+            // What follows the last content may be the end of a line or of the body. The run starts
+            // with content, so it never becomes empty.
+            let mut run = &chunk[at..end];
+            loop {
+                run = match run {
+                    [rest @ .., b'\r', b'\n'] | [rest @ .., b'\r'] => rest,
+                    [rest @ .., b' '] if is_relaxed => rest,
+                    _ => break,
+                };
+            }
+            self.write_content(run);
+            at += run.len();
+            at += self.skip_to_content(&chunk[at..]);
+        }
+    }
+
+    /// Records the line endings and reducible whitespace at the start of `bytes` as pending.
+    /// Returns their length.
+    fn skip_to_content(&mut self, bytes: &[u8]) -> usize {
+        for (at, byte) in bytes.iter().enumerate() {
             if std::mem::take(&mut self.pending_cr) {
-                if let Some(rest) = chunk.strip_prefix(b"\n") {
-                    (self.pending_line_ends, self.pending_space) =
-                        (self.pending_line_ends + 1, false);
-                    chunk = rest;
+                if *byte == b'\n' {
+                    self.pending_line_ends += 1;
+                    self.pending_space = false;
                     continue;
                 }
                 self.write_content(b"\r");
             }
-            let end = memchr(b'\r', chunk);
-            self.push_line_fragment(&chunk[..end.unwrap_or(chunk.len())]);
-            self.pending_cr = end.is_some();
-            chunk = &chunk[end.map_or(chunk.len(), |end| end + 1)..];
+            match byte {
+                b'\r' => self.pending_cr = true,
+                b' ' | b'\t' if self.form == Canonicalization::Relaxed => self.pending_space = true,
+                _ => return at,
+            }
         }
+        bytes.len()
     }
 
     pub(super) fn finish(mut self) -> HashedBody {
@@ -163,30 +209,6 @@ impl BodyHasher {
         }
     }
 
-    fn push_line_fragment(&mut self, text: &[u8]) {
-        let Some((first, rest)) = text.split_first() else {
-            return;
-        };
-        if self.form == Canonicalization::Simple {
-            return self.write_content(text);
-        }
-        // Most lines are already canonical. The check is branch-free so that the compiler can
-        // vectorize it.
-        let pairs = text.iter().zip(rest);
-        let to_reduce = pairs.fold(false, |found, (a, b)| {
-            found | (*b == b'\t') | ((*a == b' ') & (*b == b' '))
-        });
-        if !to_reduce && !matches!(first, b' ' | b'\t') && !text.ends_with(b" ") {
-            return self.write_content(text);
-        }
-        for (number, word) in text.split(|byte| matches!(byte, b' ' | b'\t')).enumerate() {
-            self.pending_space |= number > 0;
-            if !word.is_empty() {
-                self.write_content(word);
-            }
-        }
-    }
-
     /// Hashes `text`, preceded by any pending line endings and whitespace.
     fn write_content(&mut self, text: &[u8]) {
         for _ in 0..std::mem::take(&mut self.pending_line_ends) {
@@ -202,16 +224,24 @@ impl BodyHasher {
 
 impl HashWriter {
     fn write(&mut self, bytes: &[u8]) {
-        for part in bytes.chunks(HASH_BUFFER_BYTES) {
-            if self.buffer.len() + part.len() > HASH_BUFFER_BYTES {
-                self.flush();
-            }
-            self.buffer.extend_from_slice(part);
+        if bytes.len() >= UNBUFFERED_BYTES_MIN {
+            self.flush();
+            return self.hash(bytes);
         }
+        if self.buffer.len() + bytes.len() > HASH_BUFFER_BYTES {
+            self.flush();
+        }
+        self.buffer.extend_from_slice(bytes);
     }
 
     fn flush(&mut self) {
-        let mut rest = self.buffer.as_slice();
+        let mut buffer = std::mem::take(&mut self.buffer);
+        self.hash(&buffer);
+        buffer.clear();
+        self.buffer = buffer;
+    }
+
+    fn hash(&mut self, mut rest: &[u8]) {
         while let Some(&length) = self.lengths.last() {
             let missing = usize::try_from(length - self.bytes_hashed).unwrap_or(usize::MAX);
             let Some((within, beyond)) = rest.split_at_checked(missing) else {
@@ -224,6 +254,5 @@ impl HashWriter {
         }
         self.context.update(rest);
         self.bytes_hashed += rest.len() as u64;
-        self.buffer.clear();
     }
 }

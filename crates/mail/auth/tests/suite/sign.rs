@@ -177,6 +177,23 @@ fn body_hash_matches_rfc_example() {
     assert_eq!(relaxed_body_hash(b"a\rb\r", 1), sha256(b"a\rb\r\r\n"));
 }
 
+/// Covers every way in which whitespace, bare CR and bare LF can meet a chunk boundary.
+#[test]
+fn body_hash_matches_reference_for_all_short_bodies() {
+    let mut bodies = vec![String::new()];
+    for _ in 0..6 {
+        let longer = |body: &String| ['x', ' ', '\t', '\r', '\n'].map(|c| format!("{body}{c}"));
+        bodies = bodies.iter().flat_map(longer).collect();
+    }
+    for body in bodies {
+        let expected = sha256(reference_relaxed_body(&body).as_bytes());
+        for chunk_size in [1, 3, 6] {
+            let found = relaxed_body_hash(body.as_bytes(), chunk_size);
+            assert_eq!(found, expected, "{body:?} in chunks of {chunk_size}");
+        }
+    }
+}
+
 proptest! {
     #[test]
     fn body_hash_matches_reference_for_any_chunk_size(
