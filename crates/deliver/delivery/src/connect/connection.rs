@@ -15,12 +15,12 @@ use smtp::client::{
     Answer, Config, Output, Question, Session, SessionFailure, Stage, TransactionOutcome,
 };
 use smtp::extension::Extensions;
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
-use tokio_util::io::poll_read_buf;
+use tokio_util::io::{poll_read_buf, poll_write_buf};
 use util::os_error;
 
 use crate::attempt::AttemptInfo;
@@ -335,14 +335,14 @@ impl Connection {
     }
 
     async fn write(&mut self, bytes: Bytes) {
+        if self.write_buffer.len() + bytes.len() >= WRITE_BUFFER_BYTES {
+            return self.flush_followed_by(bytes).await;
+        }
         // Reuse the session's buffer to avoid copying a small message.
         if self.write_buffer.is_empty() && bytes.is_unique() {
             self.write_buffer = BytesMut::from(bytes)
         } else {
             self.write_buffer.extend_from_slice(&bytes)
-        }
-        if self.write_buffer.len() >= WRITE_BUFFER_BYTES {
-            self.flush().await;
         }
     }
 
@@ -356,16 +356,20 @@ impl Connection {
 
     /// Writes buffered output. Errors are reported to the session.
     pub(crate) async fn flush(&mut self) {
-        if self.write_buffer.is_empty() {
-            return;
+        if !self.write_buffer.is_empty() {
+            self.flush_followed_by(Bytes::new()).await;
         }
-        let bytes = self.write_buffer.split();
+    }
+
+    /// Writes buffered output and then `more`, with vectored writes so that `more` is not copied.
+    async fn flush_followed_by(&mut self, more: Bytes) {
+        let bytes = Buf::chain(self.write_buffer.split(), more);
         let shown = if self.redact_writes {
             0
         } else {
-            bytes.len().min(TRACE_BYTES_MAX)
+            bytes.chunk().len().min(TRACE_BYTES_MAX)
         };
-        tracing::trace!(hop = %self.hop.address, octets = bytes.len(), start = %bytes[..shown].escape_ascii(), "sent");
+        tracing::trace!(hop = %self.hop.address, octets = bytes.remaining(), start = %bytes.chunk()[..shown].escape_ascii(), "sent");
         let until = tokio::time::Instant::now() + self.write_timeout;
         match timeout_at(until, self.write_while_reading(bytes)).await {
             Ok(Ok(())) => {}
@@ -391,13 +395,13 @@ impl Connection {
     /// such reply. Unread, the rejection would be lost. Reading also prevents a deadlock when both
     /// sides write. A host that keeps sending is read until the session gives up, and never starves
     /// the write.
-    async fn write_while_reading(&mut self, mut bytes: BytesMut) -> std::io::Result<()> {
+    async fn write_while_reading(&mut self, mut bytes: impl Buf) -> std::io::Result<()> {
         let mut reads = true;
-        while !bytes.is_empty() {
+        while bytes.has_remaining() {
             self.read_buffer.reserve(READ_BUFFER_BYTES);
             let (socket, read) = (&mut self.socket, &mut self.read_buffer);
             let step = poll_fn(|cx| {
-                let written = Pin::new(&mut *socket).poll_write(cx, &bytes);
+                let written = poll_write_buf(Pin::new(&mut *socket), cx, &mut bytes);
                 let read_result = if reads {
                     poll_read_buf(Pin::new(&mut *socket), cx, read)
                 } else {
@@ -422,9 +426,9 @@ impl Connection {
                 }
             }
             match written {
-                Poll::Pending => {}
                 Poll::Ready(Ok(0)) => return Err(ErrorKind::WriteZero.into()),
-                Poll::Ready(written) => bytes.advance(written?),
+                Poll::Ready(Err(error)) => return Err(error),
+                Poll::Pending | Poll::Ready(Ok(_)) => {}
             }
         }
         // The TLS layer may still buffer some data.
