@@ -17,6 +17,7 @@ use crate::connect::login::LoginManager;
 use crate::connect::tls::NextHopTls;
 use crate::connect::worker;
 use crate::content::dkim::SignatureCache;
+use crate::content::loaded::BodyLoader;
 use crate::housekeeping::Housekeeping;
 use crate::intake::LeasedItemIntake;
 use crate::intake::feedback_handler::FeedbackHandler;
@@ -196,6 +197,7 @@ pub(crate) fn start_node_tasks(
         queue: queue.clone(),
         quotas: QuotaReservations::default(),
         suspects,
+        bodies: BodyLoader::default(),
         signatures: signatures.clone(),
         feedback: returned,
         outcomes: outcomes.clone(),

@@ -1,6 +1,7 @@
 //! Streams a message body to the next hop in bounded chunks, converting it if needed and verifying
 //! it before the end.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use rpc::{CallError, QueueClient};
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::content::form::{ConvertedMessageInfo, MessageConversion};
+use crate::content::loaded::LoadedBody;
 
 /// Chunk size in bytes for large bodies: the maximum that one Fetch RPC returns.
 const BODY_FETCH_CHUNK_BYTES: u32 = 1024 * 1024;
@@ -26,8 +28,14 @@ pub(crate) enum BodyReadError {
     DigestMismatch,
 }
 
-/// Reads a message body, either inline from the leased item or from the queue in chunks.
+/// Reads a message body: inline from the leased item, from a [`LoadedBody`], or from the queue in
+/// chunks.
 pub(crate) struct BodyReader {
+    /// The loaded body and the index of its next chunk. Released with the last chunk, so that it
+    /// is not held while the next hop decides.
+    loaded: Option<(Arc<LoadedBody>, usize)>,
+    /// Whether the body was verified when it was loaded.
+    is_verified: bool,
     /// Verifies the body's digest. `None` if the leased item has no digest.
     check: Option<BodyVerifier>,
     form: MessageConversion,
@@ -55,7 +63,10 @@ impl BodyReader {
                 ChunkTransform::Rewrite(Some(Box::new(MimeRewriter::new(plan.clone())))),
             ),
         };
+        let loaded = work.signature.body.get();
         BodyReader {
+            is_verified: loaded.is_some(),
+            loaded: loaded.map(|body| (body, 0)),
             check: digest.map(BodyVerifier::new),
             form,
             transform,
@@ -74,6 +85,10 @@ impl BodyReader {
         let inline = &work.handout.body;
         let bytes = if !inline.is_empty() || self.size == 0 {
             inline.clone()
+        } else if let Some((body, index)) = &mut self.loaded {
+            let chunk = body.chunks().get(*index).cloned();
+            *index += 1;
+            chunk.unwrap_or_default()
         } else {
             let length = u32::try_from(self.size - self.offset)
                 .unwrap_or(u32::MAX)
@@ -89,7 +104,12 @@ impl BodyReader {
             });
         }
         let last = self.offset + bytes.len() as u64 >= self.size;
-        if let Some(check) = &mut self.check {
+        if last {
+            self.loaded = None;
+        }
+        if !self.is_verified
+            && let Some(check) = &mut self.check
+        {
             check.update(&bytes);
         }
         self.offset += bytes.len() as u64;
@@ -113,7 +133,7 @@ impl BodyReader {
     /// Verifies that the data read matches the size and digest accepted by the edge node.
     pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), BodyReadError> {
         let digest_matches = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
-        if digest_matches && self.offset == self.size {
+        if (self.is_verified || digest_matches) && self.offset == self.size {
             return Ok(());
         }
         metrics::counter!("postroad_bodies_damaged_total").increment(1);

@@ -43,13 +43,19 @@ impl MessageConversion {
         support: NextHopSupport,
     ) -> Result<MessageConversion, BodyReadError> {
         let takes_all = support.eight_bit && support.utf8_header;
-        // The queue does not record whether a body has long lines. An inline body can be checked
-        // here, but a larger one must be fetched and analyzed.
+        // The queue does not record whether a body has long lines. A body in memory can be checked
+        // here, but any other must be fetched and analyzed.
         let inline = &work.handout.body;
         if !inline.is_empty() {
             let mut scan = ContentScan::default();
             scan.push(inline);
             if scan.can_send_unconverted(takes_all && message::mime::has_utf8_header(inline)) {
+                return Ok(MessageConversion::Whole);
+            }
+        } else if let Some(body) = work.signature.body.get() {
+            let mut scan = ContentScan::default();
+            body.chunks().iter().for_each(|chunk| scan.push(chunk));
+            if scan.can_send_unconverted(false) {
                 return Ok(MessageConversion::Whole);
             }
         }

@@ -5,4 +5,5 @@ pub(crate) mod body;
 pub(crate) mod dkim;
 pub(crate) mod form;
 pub(crate) mod header_edit;
+pub(crate) mod loaded;
 pub(crate) mod signature;

@@ -10,6 +10,7 @@ use tokio::sync::OnceCell;
 
 use crate::content::form::MessageConversion;
 use crate::content::header_edit::HeaderEdit;
+use crate::content::loaded::LoadedBodySlot;
 
 /// The result of signing a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,6 +29,8 @@ pub(crate) struct SigningResult {
 /// hop rewrites.
 #[derive(Debug, Default)]
 pub(crate) struct MessageSignatures {
+    /// The body that is signed, while a transaction has it in memory.
+    pub(crate) body: LoadedBodySlot,
     by_edit: Mutex<HashMap<HeaderEdit, SharedSignatureCache<OnceCell<SigningResult>>>>,
     /// The ARC seals, by forwarding domain. A message may be addressed to several.
     seals: Mutex<HashMap<String, Arc<MessageSignatures>>>,

@@ -109,6 +109,34 @@ async fn signatures_are_prepended_without_changing_message() {
 }
 
 #[tokio::test]
+async fn large_message_is_fetched_once_and_signed_only_if_intact() {
+    let mut env = TestEnv::new().await;
+    env.keys = sample_signing_keys();
+    let remote = env.start_mx_host("a.test", accept_all_commands).await;
+    let node = env.start_node(env.long_timeout_config()).await;
+    let line = format!("{}\r\n", "x".repeat(900));
+    let text = format!("From: a@shop.example\r\n\r\n{}", line.repeat(1_500));
+    let id = env.queue.append("a.test", &["b"], text.clone());
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
+    let taken = remote.accepted_messages().remove(0);
+    let (fields, rest) = split_off_dkim_signatures(&taken);
+    assert!(fields.len() == 2 && rest == text.as_bytes());
+    assert_eq!(env.queue.state.lock().fetches, 2, "one fetch per MiB");
+
+    let id = env
+        .queue
+        .append_customized("a.test", &["b"], text, |handout| {
+            handout.message.as_mut().unwrap().digest = Bytes::from_static(&[0; 16]);
+        });
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
+    assert!(results[0].text.contains("corrupt"), "{results:?}");
+    assert_eq!(remote.accepted_messages().len(), 1);
+    node.shut_down().await;
+}
+
+#[tokio::test]
 async fn only_the_tenants_own_domain_in_from_is_signed() {
     let mut env = TestEnv::new().await;
     env.keys = sample_signing_keys();

@@ -322,11 +322,10 @@ async fn large_body_is_fetched_in_ranges_and_verified() {
         "delivered 250"
     );
     assert!(remote.accepted_messages()[0].body == body.as_bytes());
-    // Expect six fetches: three ranges, each read once to plan the MIME conversion and once for
-    // sending.
-    assert_eq!(env.queue.state.lock().fetches, 6);
+    // Each of the three ranges is fetched once.
+    assert_eq!(env.queue.state.lock().fetches, 3);
     // Queue a small and a large body with a wrong digest. Both must be deferred. The large one
-    // fails while its MIME conversion is planned, so it is never offered to a host.
+    // fails while it is loaded, so it is never offered to a host.
     for (body, expected) in [
         ("small\r\n".to_string(), "deferred 0"),
         (body, "deferred- 0"),

@@ -10,6 +10,7 @@ use crate::connect::capabilities::HostCapabilityCache;
 use crate::connect::login::LoginManager;
 use crate::connect::tls::NextHopTls;
 use crate::content::dkim::SignatureCache;
+use crate::content::loaded::BodyLoader;
 use crate::intake::feedback_handler::FeedbackHandler;
 use crate::intake::inbound_domains::KnownInboundDomains;
 use crate::intake::suspects::CrashTracker;
@@ -41,6 +42,7 @@ pub(crate) struct WorkerContext {
     pub(crate) queue: QueueClient,
     pub(crate) quotas: QuotaReservations,
     pub(crate) suspects: Arc<CrashTracker>,
+    pub(crate) bodies: BodyLoader,
     pub(crate) signatures: Arc<SignatureCache>,
     pub(crate) feedback: Arc<FeedbackHandler>,
     pub(crate) suppressions: Arc<SuppressionChecker>,

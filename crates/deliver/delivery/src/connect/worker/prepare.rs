@@ -66,6 +66,9 @@ impl ConnectionWorker {
              the next attempt will use the new setting";
             return Err(defer("4.3.5", text));
         };
+        // Held until the transaction's own reader exists, so that all passes share one fetch.
+        let loaded = self.context.bodies.load(queue, work).await;
+        let _loaded = loaded.map_err(defer_for_body_error)?;
         let edit = HeaderEdit::for_hop(hop);
         let (signatures, configured) = (&self.context.signatures, &self.context.live_config);
         let signed = signatures
