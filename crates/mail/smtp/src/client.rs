@@ -29,7 +29,7 @@
 //!
 //! One queue holds unsent commands, and another the expected replies. With PIPELINING (RFC 2920),
 //! all queued commands are sent at once. Without it, they are sent one at a time. Nothing else
-//! differs.
+//! differs. The next envelope may also follow the final dot at once (in `ahead`).
 //!
 //! # Diagnostics
 //!
@@ -49,6 +49,7 @@ use crate::extension::Extensions;
 use crate::limits;
 use crate::line;
 
+mod ahead;
 mod auth;
 mod chunks;
 mod classify;
@@ -77,6 +78,8 @@ pub struct Session {
     reply_lines: usize,
     /// The first non-reply line since the last complete reply.
     non_reply_line: Option<String>,
+    /// Whether the next hop has ever sent a non-reply line in this session.
+    saw_non_reply_line: bool,
     /// Commands that are still to be sent.
     commands: VecDeque<CommandStep>,
     /// Steps that await a reply, in order.
@@ -88,6 +91,10 @@ pub struct Session {
     tls: bool,
     login: Option<LoginState>,
     current: Option<ActiveTransaction>,
+    /// The transaction whose envelope was sent ahead, until the caller starts it.
+    ahead: Option<Transaction>,
+    /// Whether the envelope of the most recently started transaction was sent ahead.
+    began_ahead: bool,
     /// Whether the next hop still has an abandoned transaction, which needs RSET.
     needs_reset: bool,
     /// Whether pipelined commands got a timeout or a malformed line instead of their replies. See
@@ -158,6 +165,7 @@ impl Session {
             parser: ReplyParser::default(),
             reply_lines: 0,
             non_reply_line: None,
+            saw_non_reply_line: false,
             commands: VecDeque::new(),
             expected: VecDeque::from([CommandStep::Greeting]),
             output: Vec::new(),
@@ -166,6 +174,8 @@ impl Session {
             tls: false,
             login: None,
             current: None,
+            ahead: None,
+            began_ahead: false,
             needs_reset: false,
             pipelining_failed: false,
         }
@@ -195,6 +205,9 @@ impl Session {
         // the session.
         if self.input.len() > limits::REPLY_INPUT_BYTES_MAX {
             while self.process_input_line() {}
+            if self.is_input_held() && self.input.len() > limits::REPLY_INPUT_BYTES_MAX {
+                self.fail_malformed_reply("the server's replies are too long");
+            }
         }
     }
 
@@ -223,6 +236,7 @@ impl Session {
             (ClientSessionState::Idle, Answer::Send(transaction)) => {
                 self.begin_transaction(*transaction)
             }
+            (ClientSessionState::Idle, Answer::Quit) if self.ahead.is_some() => self.close(),
             (ClientSessionState::Idle, Answer::Quit) => {
                 self.commands.push_back(CommandStep::Quit);
                 self.state = ClientSessionState::AwaitingReply;
@@ -319,7 +333,7 @@ impl Session {
 
     /// Processes one line of input. Returns false if there is none.
     fn process_input_line(&mut self) -> bool {
-        if self.state == ClientSessionState::Closed {
+        if self.state == ClientSessionState::Closed || self.is_input_held() {
             return false;
         }
         let max = match self.expected.front() {
@@ -347,9 +361,10 @@ impl Session {
                 self.handle_reply(reply);
             }
             // With at most one reply outstanding, replies cannot be mismatched, so non-reply lines
-            // are skipped.
+            // are skipped. Otherwise the reply to a MAIL could be taken for that to a final dot.
             Err(ReplyParseError::NotAReply)
-                if !self.awaits_multiple_replies() || line.trim_ascii().is_empty() =>
+                if !self.awaits_multiple_replies() && self.ahead.is_none()
+                    || line.trim_ascii().is_empty() =>
             {
                 self.record_non_reply_line(line.trim_ascii());
             }
@@ -367,6 +382,7 @@ impl Session {
     /// Records a non-reply line, such as a warning, banner or another protocol. Shortens the
     /// greeting timeout, because a real greeting would follow soon.
     fn record_non_reply_line(&mut self, line: &[u8]) {
+        self.saw_non_reply_line |= !line.is_empty();
         if self.non_reply_line.is_none() && !line.is_empty() {
             let line = String::from_utf8_lossy(&line[..line.len().min(LOGGED_LINE_BYTES_MAX)]);
             self.non_reply_line = Some(line.escape_debug().to_string());
@@ -405,7 +421,9 @@ impl Session {
                 .drain(..at_once.min(self.commands.len()))
                 .collect::<Vec<_>>()
             {
-                self.command_for_step(step).write_to(&mut self.output);
+                let transaction = self.current.as_ref().map(|current| &current.transaction);
+                let command = self.command_for_step(step, transaction);
+                command.write_to(&mut self.output);
                 self.expected.push_back(step);
             }
             self.start_reply_timeout();

@@ -18,7 +18,7 @@ use crate::limits;
 /// The transaction in progress.
 #[derive(Debug)]
 pub(super) struct ActiveTransaction {
-    transaction: Transaction,
+    pub(super) transaction: Transaction,
     /// The outcome of each recipient, or `None` while the outcome is still open (including after an
     /// accepted RCPT).
     results: Vec<Option<RecipientOutcome>>,
@@ -49,6 +49,12 @@ impl ActiveTransaction {
     /// Returns the indexes of the recipients that RCPT accepted.
     pub(super) fn accepted_recipients(&self) -> &[usize] {
         &self.accepted_recipients
+    }
+
+    /// Returns whether any recipient has been deferred so far.
+    pub(super) fn has_deferrals(&self) -> bool {
+        let mut decided = self.results.iter().flatten();
+        decided.any(|one| one.verdict == DeliveryVerdict::Deferred)
     }
 
     pub(super) fn mark_recipient_accepted(&mut self, recipient: usize) {
@@ -98,6 +104,15 @@ impl ActiveTransaction {
 impl Session {
     /// Starts a transaction, or fails it at once if the next hop cannot accept the message.
     pub(super) fn begin_transaction(&mut self, transaction: Transaction) {
+        let ahead = self.ahead.take();
+        self.began_ahead = ahead.is_some();
+        if ahead.is_some_and(|ahead| ahead != transaction) {
+            self.current = Some(ActiveTransaction::new(transaction));
+            return self.fail_without_reply(
+                report::BAD_CONNECTION,
+                "the connection was closed because it had begun another transaction".into(),
+            );
+        }
         let refused = self.check_preconditions(&transaction);
         let mut current = ActiveTransaction::new(transaction);
         if let Some(failure) = refused {
@@ -108,23 +123,36 @@ impl Session {
         if std::mem::take(&mut self.needs_reset) {
             self.commands.push_back(CommandStep::Reset);
         }
-        self.commands.push_back(CommandStep::Mail);
-        self.commands
-            .extend((0..current.results.len()).map(CommandStep::Rcpt));
-        if self.uses_bdat() {
-            current.chunks = Some(ChunkBuffer::default())
-        } else {
-            self.commands.push_back(CommandStep::Data)
-        }
+        let steps = self.envelope_steps(&current.transaction);
+        current.chunks = self.uses_bdat().then(ChunkBuffer::default);
         current.accepted_recipients.reserve(current.results.len());
         self.current = Some(current);
         self.state = ClientSessionState::AwaitingReply;
-        self.send_commands();
+        if self.began_ahead {
+            debug_assert!(self.commands.is_empty() && self.expected.is_empty());
+            self.expected.extend(steps);
+            self.start_reply_timeout();
+        } else {
+            self.commands.extend(steps);
+            self.send_commands();
+        }
+    }
+
+    /// Returns the commands that precede a transaction's content.
+    pub(super) fn envelope_steps(
+        &self,
+        transaction: &Transaction,
+    ) -> impl Iterator<Item = CommandStep> + use<> {
+        let recipients = (0..transaction.envelope.recipients.len()).map(CommandStep::Rcpt);
+        let data = (!self.uses_bdat()).then_some(CommandStep::Data);
+        std::iter::once(CommandStep::Mail)
+            .chain(recipients)
+            .chain(data)
     }
 
     /// Checks the message against the extensions that the next hop advertised. A failure is
     /// permanent, because a retry would find the same extensions.
-    fn check_preconditions(&self, transaction: &Transaction) -> Option<SessionFailure> {
+    pub(super) fn check_preconditions(&self, transaction: &Transaction) -> Option<SessionFailure> {
         let fail = |enhanced: EnhancedCode, text: &str| {
             let text = text.to_owned();
             Some(SessionFailure {
@@ -158,12 +186,12 @@ impl Session {
         }
     }
 
-    pub(super) fn command_for_step(&self, step: CommandStep) -> Command {
-        let envelope = self
-            .current
-            .as_ref()
-            .map(|current| &current.transaction.envelope);
-        match (step, envelope) {
+    pub(super) fn command_for_step(
+        &self,
+        step: CommandStep,
+        transaction: Option<&Transaction>,
+    ) -> Command {
+        match (step, transaction) {
             (CommandStep::Ehlo, _) if self.config.lmtp => {
                 Command::Lhlo(self.config.host.to_string())
             }
@@ -171,10 +199,11 @@ impl Session {
             (CommandStep::Helo, _) => Command::Helo(self.config.host.to_string()),
             (CommandStep::StartTls, _) => Command::StartTls,
             (CommandStep::Reset, _) => Command::Rset,
-            (CommandStep::Mail, Some(envelope)) => {
-                Command::Mail(envelope.return_path.clone(), self.mail_parameters())
-            }
-            (CommandStep::Rcpt(number), Some(envelope)) => {
+            (CommandStep::Mail, Some(transaction)) => Command::Mail(
+                transaction.envelope.return_path.clone(),
+                self.mail_parameters(transaction),
+            ),
+            (CommandStep::Rcpt(number), Some(Transaction { envelope, .. })) => {
                 let dsn = envelope.recipient_dsn.get(&number);
                 let dsn = dsn.filter(|_| self.extensions.dsn).cloned();
                 Command::Rcpt(envelope.recipients[number].clone(), dsn.unwrap_or_default())
@@ -195,10 +224,7 @@ impl Session {
         }
     }
 
-    fn mail_parameters(&self) -> MailParameters {
-        let Some(ActiveTransaction { transaction, .. }) = &self.current else {
-            return MailParameters::default();
-        };
+    fn mail_parameters(&self, transaction: &Transaction) -> MailParameters {
         MailParameters {
             size: self.extensions.size.then_some(transaction.size),
             eight_bit: self.extensions.eight_bit && transaction.envelope.eight_bit,
@@ -284,6 +310,10 @@ impl Session {
     pub(super) fn finish_transaction(&mut self) {
         if let Some(current) = self.current.take() {
             self.pending.push_back(Output::Done(current.into_outcome()));
+        }
+        if self.needs_reset && self.ahead.is_some() {
+            // The next envelope has reached a server whose state only RSET would have made known.
+            return self.close();
         }
         self.enter_idle_state();
     }

@@ -159,9 +159,11 @@ pub enum Question {
 /// The caller's response to a request from the client session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// Answers [`Question::Next`] by starting a transaction.
+    /// Answers [`Question::Next`] by starting a transaction. After
+    /// [`super::Session::send_ahead`], it must be the one that was sent ahead.
     Send(Box<Transaction>),
-    /// Answers [`Question::Next`] by sending QUIT and closing.
+    /// Answers [`Question::Next`] by sending QUIT and closing. If an envelope was sent ahead, the
+    /// session closes without QUIT.
     Quit,
     /// Answers [`Question::Body`] with content.
     Body {

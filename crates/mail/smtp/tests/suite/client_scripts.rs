@@ -116,6 +116,10 @@ impl ScriptedSession for ScriptedClient {
                     _ => Session::with_implicit_tls(Arc::new(config), now),
                 };
             }
+            "ahead:" | "not_ahead:" => {
+                let is_sent = self.session.send_ahead(&parse_script_transaction(rest));
+                assert_eq!(is_sent, keyword == "ahead:", "{rest}");
+            }
             "lost:" => self.session.connection_lost(rest, now),
             "answer:" => {
                 let (verb, rest) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -155,7 +159,11 @@ impl ScriptedSession for ScriptedClient {
                 Output::Ask(Question::Next) => events.push("ask: next".into()),
                 Output::Ask(Question::Body) => events.push("ask: body".into()),
                 Output::Ask(Question::ConfirmFinalDot) => events.push("ask: past dot".into()),
-                Output::Done(TransactionOutcome { recipients }) => {
+                Output::Done(outcome) => {
+                    if self.session.sending_ahead_failed(&outcome) {
+                        events.push("sending ahead failed".into());
+                    }
+                    let TransactionOutcome { recipients } = outcome;
                     events.extend(
                         recipients
                             .iter()
