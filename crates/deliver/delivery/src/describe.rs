@@ -82,6 +82,12 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         "Connections retried in plaintext because the TLS handshake with the next hop failed.",
     ),
     (
+        "postroad_delivery_send_ahead_failed_total",
+        &[],
+        "SMTP transactions that failed after an envelope was pipelined behind the end of a \
+         message. That host then gets one message at a time for one day.",
+    ),
+    (
         "postroad_delivery_tls_downgrades_total",
         &[],
         "Plaintext connections to hosts that previously supported TLS but no longer offer STARTTLS. The hosts are logged.",

@@ -1,4 +1,4 @@
-//! Remembers per host whether TLS was available and whether BDAT failed.
+//! Remembers per host whether TLS was available, and whether BDAT or sending ahead failed.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -6,17 +6,35 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Maximum number of hosts in each of the two caches (TLS seen, BDAT failed), at about 50 bytes per
-/// host. A full cache is cleared.
+/// Maximum number of hosts in each cache, at about 50 bytes per host. A full cache is cleared.
 const CACHED_HOSTS_MAX: usize = 100_000;
-/// How long to use DATA for a host after BDAT failed. Each retry of BDAT may delay a message.
-const BDAT_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
+/// How long a feature stays unused after it failed with a host. Each retry may delay or duplicate a
+/// message.
+const FEATURE_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Default)]
 pub(crate) struct HostCapabilityCache {
     with_tls: Mutex<HashSet<SocketAddr>>,
-    /// When BDAT may be tried again, by host.
-    without_chunking: Mutex<HashMap<SocketAddr, Instant>>,
+    without_chunking: FailedHosts,
+    without_sending_ahead: FailedHosts,
+}
+
+/// When a feature that failed may be tried again, by host.
+#[derive(Debug, Default)]
+struct FailedHosts(Mutex<HashMap<SocketAddr, Instant>>);
+
+impl FailedHosts {
+    fn record(&self, host: SocketAddr, now: Instant) {
+        let mut hosts = self.0.lock();
+        if hosts.len() >= CACHED_HOSTS_MAX {
+            hosts.clear();
+        }
+        hosts.insert(host, now + FEATURE_RETRY_DELAY);
+    }
+
+    fn may_try(&self, host: SocketAddr, now: Instant) -> bool {
+        self.0.lock().get(&host).is_none_or(|until| now >= *until)
+    }
 }
 
 impl HostCapabilityCache {
@@ -33,15 +51,19 @@ impl HostCapabilityCache {
     }
 
     pub(crate) fn record_bdat_failure(&self, host: SocketAddr, now: Instant) {
-        let mut hosts = self.without_chunking.lock();
-        if hosts.len() >= CACHED_HOSTS_MAX {
-            hosts.clear();
-        }
-        hosts.insert(host, now + BDAT_RETRY_DELAY);
+        self.without_chunking.record(host, now);
     }
 
     pub(crate) fn may_use_bdat(&self, host: SocketAddr, now: Instant) -> bool {
-        let hosts = self.without_chunking.lock();
-        hosts.get(&host).is_none_or(|until| now >= *until)
+        self.without_chunking.may_try(host, now)
+    }
+
+    pub(crate) fn record_send_ahead_failure(&self, host: SocketAddr, now: Instant) {
+        self.without_sending_ahead.record(host, now);
+    }
+
+    /// Returns whether an envelope may follow a final dot without waiting for its reply.
+    pub(crate) fn may_send_ahead(&self, host: SocketAddr, now: Instant) -> bool {
+        self.without_sending_ahead.may_try(host, now)
     }
 }

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use resource::{CaBundle, TlsPolicy};
 use smtp::client::{
-    Answer, Config, Output, Question, Session, SessionFailure, Stage, TransactionOutcome,
+    Answer, Config, Output, Question, Session, SessionFailure, Stage, Transaction,
+    TransactionOutcome,
 };
 use smtp::extension::Extensions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -90,6 +91,10 @@ pub(crate) struct Connection {
     redact_writes: bool,
     /// Whether this connection has delivered a message.
     pub(crate) has_delivered: bool,
+    /// Whether the host accepted the latest complete message, and did so quickly.
+    pub(crate) accepts_promptly: bool,
+    /// Whether this connection may carry another item after the current one.
+    pub(crate) may_take_item_early: bool,
 }
 
 /// Formats only the remote host. The buffers are omitted because they may contain a password.
@@ -192,6 +197,8 @@ impl Connection {
             login: login.cloned(),
             redact_writes,
             has_delivered: false,
+            accepts_promptly: false,
+            may_take_item_early: false,
         })
     }
 
@@ -219,6 +226,26 @@ impl Connection {
     /// [`Session::pipelining_failed`].
     pub(crate) fn pipelining_failed(&self) -> bool {
         self.session.pipelining_failed()
+    }
+
+    /// See [`Session::can_send_ahead`].
+    pub(crate) fn can_send_ahead(&self) -> bool {
+        self.session.can_send_ahead()
+    }
+
+    /// See [`Session::send_ahead`].
+    pub(crate) fn send_ahead(&mut self, transaction: &Transaction) -> bool {
+        self.session.send_ahead(transaction)
+    }
+
+    /// See [`Session::has_envelope_ahead`].
+    pub(crate) fn has_envelope_ahead(&self) -> bool {
+        self.session.has_envelope_ahead()
+    }
+
+    /// See [`Session::sending_ahead_failed`].
+    pub(crate) fn sending_ahead_failed(&self, outcome: &TransactionOutcome) -> bool {
+        self.session.sending_ahead_failed(outcome)
     }
 
     /// Performs the TLS handshake after [`SmtpSessionEvent::StartTls`]. Unread plaintext is

@@ -26,6 +26,7 @@ mod proxies;
 mod reasons;
 mod refusals;
 mod remembered_policies;
+mod sending_ahead;
 mod several_hosts;
 mod smart_hosts;
 mod staging;

@@ -3,6 +3,7 @@
 
 use proto::v1;
 
+use super::prepare::Preparation;
 use super::{ConnectionWorker, LOST_CONNECTIONS_MAX, quit_and_wait_for_close};
 use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
@@ -24,10 +25,14 @@ impl ConnectionWorker {
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
+        preparation: Option<Box<Preparation>>,
         used: bool,
     ) -> Option<bool> {
-        let mut connection_ended = self.transact_catching_panics(connection, work, used).await;
+        let mut connection_ended = self
+            .transact_catching_panics(connection, work, preparation, used)
+            .await;
         while let Some((mut work, results)) = self.next_transaction_item.take() {
+            self.give_back_next_item();
             if connection_ended.is_some() {
                 if work.is_delivered_in_part() || work.lost_connections >= LOST_CONNECTIONS_MAX {
                     self.end_attempt(work, results, Some(&connection.hop));
@@ -43,7 +48,9 @@ impl ConnectionWorker {
                 }
                 break;
             }
-            connection_ended = self.transact_catching_panics(connection, work, true).await;
+            connection_ended = self
+                .transact_catching_panics(connection, work, None, true)
+                .await;
         }
         connection_ended
     }
@@ -95,7 +102,7 @@ impl ConnectionWorker {
                 continue;
             };
             let connection_ended = self
-                .send_item_on_connection(&mut connection, work, false)
+                .send_item_on_connection(&mut connection, work, None, false)
                 .await;
             if connection_ended.is_none() {
                 quit_and_wait_for_close(connection).await;

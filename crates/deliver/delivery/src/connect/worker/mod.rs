@@ -25,6 +25,7 @@ mod context;
 mod continuation;
 mod dial;
 mod login;
+mod next_item;
 mod outcome;
 mod panics;
 mod prepare;
@@ -35,7 +36,9 @@ mod serve;
 
 pub(crate) use context::WorkerContext;
 use dial::failure_to_report;
+use next_item::{NextItem, PROMPT_ACCEPTANCE_MAX};
 use outcome::TransactionAbortReason;
+use prepare::{Preparation, content_support};
 use reply_rules::ThrottleEffect;
 
 /// Maximum connections an item may lose in one attempt before it is deferred.
@@ -90,6 +93,7 @@ async fn run_connection_worker(context: Arc<WorkerContext>, next_hop: Arc<NextHo
         reconnect_item: None,
         next_transaction_item: None,
         next_host_item: None,
+        next_item: None,
         setup_rejected: false,
         message_judged: false,
         retry_same_host: false,
@@ -98,6 +102,7 @@ async fn run_connection_worker(context: Arc<WorkerContext>, next_hop: Arc<NextHo
         is_throttled: false,
     };
     worker.serve_catching_panics().await;
+    worker.give_back_next_item();
     if let Some((work, results)) = worker.reconnect_item.take() {
         worker.context.outcomes.finish_attempt(work, results, None);
     }
@@ -125,6 +130,8 @@ struct ConnectionWorker {
     next_transaction_item: UnfinishedItem,
     /// An item that the host accepted for no recipient, to be offered to the next host.
     next_host_item: UnfinishedItem,
+    /// The item that follows the current one, if it was taken early.
+    next_item: Option<NextItem>,
     /// Whether the last host rejected at least one recipient because of this relay's configuration,
     /// such as its credentials or TLS.
     setup_rejected: bool,
@@ -423,23 +430,26 @@ impl ConnectionWorker {
 
     /// Runs one SMTP transaction for an item. Returns `None` if the connection is still usable. If
     /// it has ended, returns `Some(used)`, where `used` tells whether it had carried an earlier
-    /// transaction.
+    /// transaction. An item that was taken early already has its `preparation`.
     async fn run_transaction(
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
+        preparation: Option<Box<Preparation>>,
         used: bool,
     ) -> Option<bool> {
         let (work, mut permit) = self.with_send_permit(work).await?;
         let start = now();
         let (work, admitted) = self.charge_quota(&connection.hop, work).await?;
         let suspect = CrashSuspect::from(&work);
-        let preparing = Box::pin(self.prepare_transaction(connection, &work));
-        let prepared = self
-            .context
-            .suspects
-            .track_parsing(suspect, preparing)
-            .await;
+        let preparation = match preparation {
+            Some(preparation) => preparation,
+            None => {
+                let (hop, support) = (&connection.hop, content_support(connection));
+                self.context.prepare(hop, support, &work, start).await
+            }
+        };
+        let start = preparation.start;
         let prepare::PreparedTransaction {
             transaction,
             mut fields,
@@ -447,7 +457,7 @@ impl ConnectionWorker {
             mut editor,
             selectors,
             can_replace_null_sender: has_substitute,
-        } = match prepared {
+        } = match preparation.result {
             Ok(prepared) => prepared,
             Err(result) => {
                 self.refund_quota(&connection.hop, admitted, None);
@@ -460,17 +470,25 @@ impl ConnectionWorker {
         connection.answer_session_question(Answer::Send(Box::new(transaction)));
         permit.mark_sent();
         let mut stopped: Option<TransactionAbortReason> = None;
+        let mut dot_sent_at = None;
         loop {
             let at = |connection: &Connection| AttemptInfo {
                 selectors: selectors.clone(),
                 ..connection.attempt_info(start)
             };
-            let event = connection.next(permit.wait_until_assumed_seen()).await;
+            let interrupt = async {
+                match &mut self.next_item {
+                    Some(next) => next.wait_until_prepared_or_overdue().await,
+                    None => permit.wait_until_assumed_seen().await,
+                }
+            };
+            let event = connection.next(interrupt).await;
             if !matches!(event, SmtpSessionEvent::Ask(Question::Next)) {
                 permit.mark_answered();
             }
             match event {
-                SmtpSessionEvent::Ask(Question::Next) | SmtpSessionEvent::Interrupted => {}
+                SmtpSessionEvent::Ask(Question::Next) => {}
+                SmtpSessionEvent::Interrupted => self.advance_next_item(connection),
                 SmtpSessionEvent::Ask(Question::Body) if fields.is_some() => {
                     let bytes = fields.take().unwrap_or_default();
                     connection.answer_session_question(Answer::Body { bytes, last: false });
@@ -489,8 +507,16 @@ impl ConnectionWorker {
                 }
                 SmtpSessionEvent::Ask(Question::ConfirmFinalDot) => {
                     connection.flush_if_half_full().await;
+                    // With a substitute sender, this item may need the next transaction for itself.
+                    if !has_substitute {
+                        self.take_next_item_early(connection).await;
+                    }
                     match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {
-                        Ok(()) => connection.answer_session_question(Answer::Proceed),
+                        Ok(()) => {
+                            connection.answer_session_question(Answer::Proceed);
+                            dot_sent_at = Some(now());
+                            self.advance_next_item(connection);
+                        }
                         Err(halt) => {
                             stopped = Some(halt);
                             connection.answer_session_question(Answer::Abort);
@@ -504,7 +530,12 @@ impl ConnectionWorker {
                         self.next_hop.disable_pipelining(now());
                         self.retry_same_host = true;
                     }
-                    connection.has_delivered |= attempt::any_recipient_accepted(&outcome);
+                    let is_accepted = attempt::any_recipient_accepted(&outcome);
+                    connection.has_delivered |= is_accepted;
+                    if let Some(sent_at) = dot_sent_at {
+                        connection.accepts_promptly =
+                            is_accepted && now() - sent_at <= PROMPT_ACCEPTANCE_MAX;
+                    }
                     if has_substitute
                         && stopped.is_none()
                         && null_sender::is_sender_rejected(&outcome)
@@ -559,7 +590,7 @@ impl ConnectionWorker {
     }
 }
 
-/// Sends QUIT and waits for the connection to close.
+/// Sends QUIT, unless an envelope was sent ahead, and waits for the connection to close.
 async fn quit_and_wait_for_close(mut connection: Connection) {
     connection.answer_session_question(Answer::Quit);
     while !matches!(

@@ -29,10 +29,13 @@ impl ConnectionWorker {
         connection: &Connection,
     ) {
         let hop = &connection.hop;
-        let wants_data = stopped.is_none() && self.should_retry_with_data(connection, outcome);
-        self.retry_same_host |= wants_data;
+        // Both checks run, because each also records its failure for the host.
+        let wants_fallback = stopped.is_none()
+            && (self.should_retry_with_data(connection, outcome)
+                | self.should_retry_without_sending_ahead(connection, outcome));
+        self.retry_same_host |= wants_fallback;
         let should_reconnect =
-            wants_data || connection.has_delivered && attempt::may_need_new_connection(outcome);
+            wants_fallback || connection.has_delivered && attempt::may_need_new_connection(outcome);
         let deferred_outcome =
             should_reconnect.then(|| attempt::with_all_recipients_deferred(outcome));
         let login = connection.login.as_ref();

@@ -6,6 +6,7 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt;
 
 use super::ConnectionWorker;
+use super::prepare::Preparation;
 use crate::attempt::DeliveryItem;
 use crate::connect::connection::Connection;
 use crate::outcome::deferral_for_panic;
@@ -33,10 +34,12 @@ impl ConnectionWorker {
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
+        preparation: Option<Box<Preparation>>,
         used: bool,
     ) -> Option<bool> {
         let (item, outcomes) = (work.item, self.context.outcomes.clone());
-        let over = outcomes.catch_panic(item, self.run_transaction(connection, work, used));
+        let transaction = self.run_transaction(connection, work, preparation, used);
+        let over = outcomes.catch_panic(item, transaction);
         over.await.unwrap_or_else(|| {
             for kept in [
                 &mut self.reconnect_item,

@@ -1,13 +1,15 @@
 //! Prepares an item for sending: its signatures and the message in a form that the next hop
 //! accepts.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use message::ReversePath;
 use message::mime::NextHopSupport;
 use proto::v1;
 use smtp::client::Transaction;
 
-use super::ConnectionWorker;
+use super::WorkerContext;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::connect::connection::Connection;
 use crate::connect::null_sender;
@@ -16,7 +18,8 @@ use crate::content::dkim;
 use crate::content::form::MessageConversion;
 use crate::content::header_edit::{HeaderEdit, HeaderEditor};
 use crate::intake::restrictions;
-use crate::route::guard;
+use crate::intake::suspects::CrashSuspect;
+use crate::route::{Hop, guard};
 
 /// Everything needed to run one transaction.
 pub(super) struct PreparedTransaction {
@@ -32,12 +35,43 @@ pub(super) struct PreparedTransaction {
     pub(super) can_replace_null_sender: bool,
 }
 
-impl ConnectionWorker {
-    /// Prepares a transaction, or returns the result for an item that cannot be sent now. Such a
-    /// failure is not the host's fault, so the connection stays usable.
-    pub(super) async fn prepare_transaction(
+/// The result of preparing an item.
+pub(super) struct Preparation {
+    /// When work on the transaction began.
+    pub(super) start: Instant,
+    /// The transaction, or the result for an item that cannot be sent now. Such a failure is not
+    /// the host's fault, so the connection stays usable.
+    pub(super) result: Result<PreparedTransaction, v1::RecipientResult>,
+}
+
+/// Returns which forms of content the host of a connection accepts.
+pub(super) fn content_support(connection: &Connection) -> NextHopSupport {
+    let offered = connection.extensions();
+    NextHopSupport {
+        eight_bit: offered.eight_bit,
+        utf8_header: offered.smtputf8,
+    }
+}
+
+impl WorkerContext {
+    /// Prepares an item's next transaction with `hop`.
+    pub(super) async fn prepare(
         &self,
-        connection: &Connection,
+        hop: &Hop,
+        support: NextHopSupport,
+        work: &DeliveryItem,
+        start: Instant,
+    ) -> Box<Preparation> {
+        let preparing = Box::pin(self.prepare_transaction(hop, support, work));
+        let suspect = CrashSuspect::from(work);
+        let result = self.suspects.track_parsing(suspect, preparing).await;
+        Box::new(Preparation { start, result })
+    }
+
+    async fn prepare_transaction(
+        &self,
+        hop: &Hop,
+        support: NextHopSupport,
         work: &DeliveryItem,
     ) -> Result<PreparedTransaction, v1::RecipientResult> {
         let defer = |enhanced: &str, text: &str| v1::RecipientResult {
@@ -46,31 +80,28 @@ impl ConnectionWorker {
         };
         let defer_for_body_error = |error: BodyReadError| defer("4.3.0", &error.to_string());
         let catalog = self
-            .context
             .live_config
             .catalog
             .borrow()
             .clone()
             .unwrap_or_default();
-        if let Some(sender) =
-            guard::sender_owned_by_other_tenant(&catalog, &connection.hop, work.tenant())
-        {
+        if let Some(sender) = guard::sender_owned_by_other_tenant(&catalog, hop, work.tenant()) {
             let text = format!(
                 "the smart host's sender address {sender} is in a domain owned by another tenant; change the sender in the RelayDomain"
             );
             return Err(defer("4.3.5", &text));
         }
-        let (queue, hop) = (&self.context.queue, &connection.hop);
+        let queue = &self.queue;
         let Some(mut fields) = restrictions::inbox_header_field(&catalog, hop, work) else {
             let text = "the RelayCluster's delivery.catch setting changed during this attempt; \
              the next attempt will use the new setting";
             return Err(defer("4.3.5", text));
         };
         // Held until the transaction's own reader exists, so that all passes share one fetch.
-        let loaded = self.context.bodies.load(queue, work).await;
+        let loaded = self.bodies.load(queue, work).await;
         let _loaded = loaded.map_err(defer_for_body_error)?;
         let edit = HeaderEdit::for_hop(hop);
-        let (signatures, configured) = (&self.context.signatures, &self.context.live_config);
+        let (signatures, configured) = (&self.signatures, &self.live_config);
         let signed = signatures
             .sign(queue, configured, work, &edit, &hop.rewrites)
             .await;
@@ -80,16 +111,11 @@ impl ConnectionWorker {
         }
         let mut transaction = work.build_transaction(hop).map_err(|error| {
 let text = error.to_string();
-            let shown = self.context.live_config.address_log_detail().redact(&text);
+            let shown = self.live_config.address_log_detail().redact(&text);
             tracing::error!(item = %work.item, text = %shown, "cannot deliver an invalid queue item; inspect it with `postroad queue show`");
             AttemptInfo::default().local_deferral_result("4.3.0", &text)
         })?;
         let form = if signed.fields.is_empty() {
-            let offered = connection.extensions();
-            let support = NextHopSupport {
-                eight_bit: offered.eight_bit,
-                utf8_header: offered.smtputf8,
-            };
             let form = MessageConversion::for_next_hop(queue, work, support).await;
             form.map_err(defer_for_body_error)?
         } else {
@@ -117,7 +143,7 @@ let text = error.to_string();
             }
         } else {
             let path = &mut transaction.envelope.return_path;
-            if let Some(field) = self.context.feedback.sign_return_path(work, path).await {
+            if let Some(field) = self.feedback.sign_return_path(work, path).await {
                 fields.extend_from_slice(field.as_bytes());
             }
         }

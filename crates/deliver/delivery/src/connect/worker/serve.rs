@@ -9,6 +9,7 @@ use super::{ConnectionEnd, ConnectionWorker, quit_and_wait_for_close};
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::connect::connection::{Connection, SmtpSessionEvent};
+use crate::intake::suppress::is_newly_suppressed;
 use crate::route::Route;
 use crate::route::next_hop::SendPermit;
 
@@ -32,18 +33,26 @@ impl ConnectionWorker {
             (self.settings.messages_per_connection).min(self.next_hop.messages_per_connection());
         let mut sent = 0;
         loop {
-            let idle = self.has_no_waiting_items();
-            let is_stale = sent > 0
-                && (connection.should_close_plaintext_fallback(idle)
-                    || self.has_outdated_login_or_trust(&connection)
-                    || self.deferral_if_quota_exhausted(&connection.hop).is_some());
-            let must_reconnect = sent >= max_messages || is_stale && !idle;
-            let work = if must_reconnect || is_stale {
-                None
-            } else {
-                self.wait_for_next_item(&mut connection, sent == 0).await
+            let early = self.start_next_item().await;
+            let mut must_reconnect = false;
+            let next = match early {
+                Some((work, preparation)) => Some((work, Some(preparation))),
+                None => {
+                    let idle = self.has_no_waiting_items();
+                    let is_stale = sent > 0 && self.is_connection_stale(&connection, idle);
+                    // Only closing the connection cancels an envelope that was sent ahead.
+                    must_reconnect = sent >= max_messages
+                        || is_stale && !idle
+                        || connection.has_envelope_ahead();
+                    if must_reconnect || is_stale {
+                        None
+                    } else {
+                        let work = self.wait_for_next_item(&mut connection, sent == 0).await;
+                        work.map(|work| (work, None))
+                    }
+                }
             };
-            let Some(work) = work else {
+            let Some((work, preparation)) = next else {
                 if !must_reconnect {
                     // Deregister first, so that new mail does not wait for a slow reply to QUIT.
                     self.deregister_from_next_hop();
@@ -55,14 +64,21 @@ impl ConnectionWorker {
                     ConnectionEnd::Done
                 };
             };
+            connection.may_take_item_early = sent + 1 < max_messages;
             let connection_ended = self
-                .send_item_on_connection(&mut connection, work, sent > 0)
+                .send_item_on_connection(&mut connection, work, preparation, sent > 0)
                 .await;
+            let has_others = route.hops.len() > at + 1;
+            if connection_ended.is_some() || has_others && self.next_host_item.is_some() {
+                self.give_back_next_item();
+            }
+            self.recheck_next_item(&connection);
             if let Some((work, results)) = self.next_host_item.take() {
-                let has_others = route.hops.len() > at + 1;
-                if has_others && self.next_hop.has_cluster_limit() {
+                if has_others
+                    && (self.next_hop.has_cluster_limit() || connection.has_envelope_ahead())
+                {
                     // Close this connection first, so that trying the other hosts stays within the
-                    // connection limit.
+                    // connection limit and leaves no transaction open.
                     if connection_ended.is_none() {
                         quit_and_wait_for_close(connection).await;
                     } else {
@@ -82,6 +98,13 @@ impl ConnectionWorker {
             }
             sent += 1;
         }
+    }
+
+    /// Returns whether a connection that has been used should carry no further item.
+    pub(super) fn is_connection_stale(&self, connection: &Connection, idle: bool) -> bool {
+        connection.should_close_plaintext_fallback(idle)
+            || self.has_outdated_login_or_trust(connection)
+            || self.deferral_if_quota_exhausted(&connection.hop).is_some()
     }
 
     /// Waits for the next item that may start. Returns `None` if the connection should close.
@@ -139,42 +162,48 @@ impl ConnectionWorker {
     }
 
     fn take_next_sendable_item(&mut self, in_grace_period: bool) -> Option<DeliveryItem> {
-        loop {
-            let (work, permit) = match self.reconnect_item.take() {
-                Some((work, _)) => (work, None),
-                None => {
-                    let (work, permit) = self
-                        .next_hop
-                        .take_next_sendable_item(in_grace_period, now())?;
-                    (work, Some(permit))
-                }
-            };
-            let Some(work) = self
-                .context
-                .dispatcher
-                .reroute_if_stale(work, &self.next_hop.route)
-            else {
-                continue;
-            };
-            if crate::intake::suppress::is_newly_suppressed(&self.context.suppressions, &work) {
-                self.context
-                    .outcomes
-                    .abandon_attempt(work.item, lease::AttemptStopReason::Fenced);
-                continue;
+        let interrupted = self.reconnect_item.take();
+        let (work, permit) = match interrupted.and_then(|(work, _)| self.begin_item(work)) {
+            Some(work) => (work, None),
+            None => {
+                let (work, permit) = self.take_waiting_item(in_grace_period)?;
+                (work, Some(permit))
             }
-            let begun = self
-                .context
-                .outcomes
-                .leased()
-                .begin_transaction(work.item, now());
-            match begun {
-                Ok(()) => {
-                    self.send_permit = permit;
-                    return Some(work);
-                }
-                Err(stop) => self.context.outcomes.abandon_attempt(work.item, stop),
+        };
+        self.send_permit = permit;
+        Some(work)
+    }
+
+    /// Takes the next item that may start from the next hop's queue, with its send permit.
+    pub(super) fn take_waiting_item(
+        &self,
+        in_grace_period: bool,
+    ) -> Option<(DeliveryItem, SendPermit)> {
+        loop {
+            let (work, permit) = self
+                .next_hop
+                .take_next_sendable_item(in_grace_period, now())?;
+            if let Some(work) = self.begin_item(work) {
+                return Some((work, permit));
             }
         }
+    }
+
+    /// Marks an item as being sent. Returns `None` if it had to be rerouted or abandoned instead.
+    fn begin_item(&self, work: DeliveryItem) -> Option<DeliveryItem> {
+        let context = &self.context;
+        let work = (context.dispatcher).reroute_if_stale(work, &self.next_hop.route)?;
+        let begun = if is_newly_suppressed(&context.suppressions, &work) {
+            Err(AttemptStopReason::Fenced)
+        } else {
+            let mut leased = context.outcomes.leased();
+            leased.begin_transaction(work.item, now())
+        };
+        if let Err(stop) = begun {
+            context.outcomes.abandon_attempt(work.item, stop);
+            return None;
+        }
+        Some(work)
     }
 
     /// Acquires the rate limiter's permit for a transaction. An item's first transaction already

@@ -282,6 +282,11 @@ impl NextHopQueue {
         }
     }
 
+    /// Returns whether pauses and this node's share of any cluster-wide limit allow sending.
+    pub(crate) fn may_send(&self, now: Instant) -> bool {
+        self.state().may_send(now)
+    }
+
     /// Returns whether connections count against a cluster-wide limit.
     pub(crate) fn has_cluster_limit(&self) -> bool {
         self.state().has_cluster_limit()

@@ -282,6 +282,12 @@ impl NextHopQueue {
         self.state().queue.is_empty()
     }
 
+    /// Returns whether items are waiting that no idle or dialing connection will take.
+    pub(crate) fn has_backlog_for_busy_connections(&self) -> bool {
+        let state = self.state();
+        state.idle == 0 && state.queue.len() > state.dialing as usize
+    }
+
     /// Requeues an item that lost its connection, at its former position.
     pub(crate) fn requeue_item(&self, work: DeliveryItem, now: Instant) {
         let flow = self

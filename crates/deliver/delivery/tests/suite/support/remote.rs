@@ -67,6 +67,8 @@ pub struct FakeSmtpState {
     pub one_message_per_connection: bool,
     /// Whether to drop pipelined commands, although PIPELINING is advertised.
     pub drops_pipelined: bool,
+    /// The number of messages whose end arrived together with a further command.
+    pub commands_behind_content: usize,
     /// The accounts and mechanisms for AUTH, which is optional.
     pub accounts: FakeAuthConfig,
     /// Returns a rejection for `MAIL`, `RCPT` or `DOT`, given the transaction so far.
@@ -189,6 +191,10 @@ impl FakeSmtpServer {
         let seen = self.state.lock();
         let refusal = seen.rules.as_ref().and_then(|rules| rules(verb, taken));
         refusal.unwrap_or(good)
+    }
+
+    fn count_command_behind_content(&self, unread: &[u8]) {
+        self.state.lock().commands_behind_content += usize::from(unread.starts_with(b"MAIL"));
     }
 
     /// Returns whether the connection limit is exceeded, and counts the rejection.
@@ -347,6 +353,7 @@ impl FakeSmtpServer {
                             return None;
                         }
                         taken.body = read_data_content(&mut socket).await?;
+                        self.count_command_behind_content(socket.buffer());
                         let reply = self.rule_reply_or_default("DOT", &taken, "250 2.0.0 taken");
                         if lmtp {
                             let mut to = Vec::new();
@@ -370,6 +377,7 @@ impl FakeSmtpServer {
                     let mut chunk = vec![0; line.split(' ').nth(1).unwrap().parse().unwrap()];
                     socket.read_exact(&mut chunk).await.ok()?;
                     taken.body.append(&mut chunk);
+                    self.count_command_behind_content(socket.buffer());
                     let is_taken = self
                         .run_scripted_step("BDAT", "250 2.0.0 taken", &mut socket)
                         .await?;

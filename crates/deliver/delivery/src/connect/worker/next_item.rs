@@ -1,0 +1,186 @@
+//! Takes a connection's next item before the current one has ended, so that its envelope can follow
+//! the current final dot (RFC 2920 section 3.1).
+//!
+//! The next item has a checked lease and a send permit, like any item whose transaction starts. Its
+//! content is sent only after the current transaction has been handled. Until then it is not in the
+//! journal, and can go back to the next hop's queue at any time without an attempt being counted.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, FutureExt, MaybeDone, maybe_done};
+use lease::AttemptStopReason;
+use parking_lot::Mutex;
+use smtp::client::TransactionOutcome;
+
+use super::ConnectionWorker;
+use super::prepare::{Preparation, content_support};
+use crate::attempt::DeliveryItem;
+use crate::clock::now;
+use crate::connect::connection::Connection;
+use crate::intake::suppress::is_newly_suppressed;
+use crate::route::next_hop::SendPermit;
+
+/// Maximum time that an item waits for the reply to another message's final dot. It is then offered
+/// to other connections, so that a message that the host is slow to accept delays no other.
+const NEXT_ITEM_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A connection takes an item early only if its previous message was accepted within this time. It
+/// is well below [`NEXT_ITEM_WAIT_MAX`], because giving an item back costs the connection.
+pub(super) const PROMPT_ACCEPTANCE_MAX: Duration = Duration::from_secs(1);
+
+/// Yields `None` after a panic, which has deferred the item.
+type PendingPreparation = MaybeDone<BoxFuture<'static, Option<Box<Preparation>>>>;
+
+/// The item that a connection sends after the current one.
+pub(super) struct NextItem {
+    /// Shared only with `preparation`, until that completes or is dropped.
+    work: Arc<DeliveryItem>,
+    permit: SendPermit,
+    /// Never locked. The mutex only makes the worker `Sync`.
+    preparation: Mutex<PendingPreparation>,
+    /// Whether the finished preparation has been offered to the SMTP session.
+    is_offered: bool,
+    give_back_at: Instant,
+}
+
+impl NextItem {
+    /// Completes when [`ConnectionWorker::advance_next_item`] has something to do.
+    pub(super) async fn wait_until_prepared_or_overdue(&mut self) {
+        let until = self.give_back_at.into();
+        if self.is_offered {
+            tokio::time::sleep_until(until).await;
+        } else {
+            let _ = tokio::time::timeout_at(until, self.preparation.get_mut()).await;
+        }
+    }
+}
+
+impl ConnectionWorker {
+    /// Takes the next item if no other connection is free for it, and prepares it as far as is
+    /// possible without waiting. Call this just before the current final dot.
+    pub(super) async fn take_next_item_early(&mut self, connection: &Connection) {
+        let hop = &connection.hop;
+        // A daily quota may admit only some recipients, which is known only when it is charged.
+        let is_worthwhile = connection.may_take_item_early
+            && connection.accepts_promptly
+            && connection.can_send_ahead()
+            && hop.quota.is_none()
+            && self.next_hop.has_backlog_for_busy_connections()
+            && (self.context.host_capabilities).may_send_ahead(hop.address, now())
+            && self.may_start_another_item(connection);
+        if !is_worthwhile {
+            return;
+        }
+        let Some((work, permit)) = self.take_waiting_item(false) else {
+            return;
+        };
+        let (work, support) = (Arc::new(work), content_support(connection));
+        let (context, hop, shared) = (self.context.clone(), hop.clone(), work.clone());
+        let preparation = async move {
+            let preparing = context.prepare(&hop, support, &shared, now());
+            context.outcomes.catch_panic(shared.item, preparing).await
+        };
+        let next = self.next_item.insert(NextItem {
+            work,
+            permit,
+            preparation: Mutex::new(maybe_done(preparation.boxed())),
+            is_offered: false,
+            give_back_at: now() + NEXT_ITEM_WAIT_MAX,
+        });
+        let _ = futures::poll!(next.preparation.get_mut());
+    }
+
+    /// Sends the next item's envelope if it is prepared, or gives the item back if it is overdue.
+    /// Call this while the reply to the final dot is outstanding.
+    pub(super) fn advance_next_item(&mut self, connection: &mut Connection) {
+        let Some(next) = &mut self.next_item else {
+            return;
+        };
+        if now() >= next.give_back_at {
+            return self.give_back_next_item();
+        }
+        let Some(preparation) = Pin::new(next.preparation.get_mut()).output_mut() else {
+            return;
+        };
+        if !std::mem::replace(&mut next.is_offered, true)
+            && let Some(preparation) = preparation
+            && let Ok(prepared) = &preparation.result
+            && connection.send_ahead(&prepared.transaction)
+        {
+            next.permit.mark_sent();
+        }
+    }
+
+    /// Gives the next item back if it may no longer be sent on this connection.
+    pub(super) fn recheck_next_item(&mut self, connection: &Connection) {
+        let Some(NextItem { work, .. }) = &self.next_item else {
+            return;
+        };
+        let is_withdrawn = self.context.outcomes.leased().is_withdrawn(work.item);
+        if is_withdrawn
+            || is_newly_suppressed(&self.context.suppressions, work)
+            || !self.next_hop.may_send(now())
+            || !self.may_start_another_item(connection)
+        {
+            self.give_back_next_item();
+        }
+    }
+
+    fn may_start_another_item(&self, connection: &Connection) -> bool {
+        !self.is_throttled
+            && !self.context.lifecycle.draining.is_cancelled()
+            && !self.is_connection_stale(connection, false)
+    }
+
+    /// Finishes preparing the next item and makes it the current one.
+    pub(super) async fn start_next_item(&mut self) -> Option<(DeliveryItem, Box<Preparation>)> {
+        let next = self.next_item.take()?;
+        let mut preparation = next.preparation.into_inner();
+        (&mut preparation).await;
+        let preparation = Pin::new(&mut preparation).take_output().flatten()?;
+        self.send_permit = Some(next.permit);
+        Some((unshare(next.work), preparation))
+    }
+
+    /// Returns the next item to its place in the next hop's queue. If its envelope was sent, the
+    /// connection must be closed.
+    pub(super) fn give_back_next_item(&mut self) {
+        let Some(next) = self.next_item.take() else {
+            return;
+        };
+        let has_panicked = matches!(next.preparation.into_inner(), MaybeDone::Done(None));
+        if has_panicked {
+            return;
+        }
+        let (work, outcomes) = (unshare(next.work), &self.context.outcomes);
+        if self.context.lifecycle.draining.is_cancelled() {
+            return outcomes.abandon_attempt(work.item, AttemptStopReason::Fenced);
+        }
+        outcomes.leased().mark_waiting_for_connection(work.item);
+        self.next_hop.requeue_item(work, now());
+    }
+
+    /// Records whether the host mishandled an envelope that was sent ahead. Returns `true` if it
+    /// did and certainly has not accepted the message, which may then be resent immediately.
+    pub(super) fn should_retry_without_sending_ahead(
+        &self,
+        connection: &Connection,
+        outcome: &TransactionOutcome,
+    ) -> bool {
+        if !connection.sending_ahead_failed(outcome) {
+            return false;
+        }
+        let hop = &connection.hop;
+        (self.context.host_capabilities).record_send_ahead_failure(hop.address, now());
+        metrics::counter!("postroad_delivery_send_ahead_failed_total").increment(1);
+        tracing::info!(host = hop.host, address = %hop.address, "a transaction failed after \
+            commands were pipelined behind the end of a message; for a day, this node waits for \
+            this host's reply to each message before it starts the next");
+        !outcome.recipients.iter().any(|one| one.ambiguous)
+    }
+}
+
+fn unshare(work: Arc<DeliveryItem>) -> DeliveryItem {
+    Arc::into_inner(work).expect("the item's preparation has completed or been dropped")
+}
