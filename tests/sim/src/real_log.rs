@@ -67,6 +67,7 @@ impl ProductionWal {
             segment_bytes: 0,
             max_entry_bytes: ENTRY_BYTES_MAX,
             batch_bytes: WRITE_BATCH_BYTES,
+            startup_check_bytes: 0,
             background: false,
             ..LogConfig::new(ClusterId([7; 16]), 7)
         }

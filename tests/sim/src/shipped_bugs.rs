@@ -275,6 +275,8 @@ pub fn all_bugs() -> Vec<Bug> {
             "a new segment's directory entry is not synced";
         AcceptTornBatch: Seeds(FaultProfile::Disk),
             "a last batch whose payloads are torn counts";
+        SkipNeededSegments: Seeds(FaultProfile::Disk),
+            "startup skips segments whose entries are not truncated";
     });
     for bug in &mut bugs {
         bug.planted.leader = match bug.planted.rows {

@@ -8,7 +8,8 @@
 //! * `types`, `error`: the public types; `record`: the on-disk format
 //! * `batch`, `placement`, `writer`: turning tasks into batches; `spare`, `segments`: segment files
 //!   and free space
-//! * `scan`, `replay`, `recover`, `open`: recovery at startup; `reader`: reading entries
+//! * `scan`, `replay_start`, `replay`, `recover`, `open`: recovery at startup; `reader`: reading
+//!   entries
 //! * `collected`: segments that the garbage collector fills with live bodies (bodies from a
 //!   snapshot are separate records in the main stream); `cursor`: iterating over a possibly damaged
 //!   segment
@@ -27,6 +28,7 @@ mod reader;
 mod record;
 mod recover;
 mod replay;
+mod replay_start;
 mod salvage;
 mod scan;
 mod segments;

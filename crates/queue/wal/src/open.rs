@@ -213,7 +213,7 @@ fn build_writer(
             Segment {
                 last,
                 file: Some(file),
-                end: Some(end),
+                end,
                 ..Segment::default()
             },
         );

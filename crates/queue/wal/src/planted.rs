@@ -10,6 +10,8 @@ pub enum InjectedBug {
     NoDirSync,
     /// Recovery accepts a final batch with torn payloads.
     AcceptTornBatch,
+    /// Recovery skips old segments although their entries are not truncated.
+    SkipNeededSegments,
 }
 
 #[cfg(feature = "planted-bugs")]

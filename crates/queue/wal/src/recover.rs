@@ -48,17 +48,19 @@ pub(super) struct RecoveryScan {
 #[derive(Debug)]
 pub(super) struct RecoveredSegment {
     pub file: Arc<dyn DiskFile>,
-    /// Highest entry index in the segment, by Raft group.
+    /// Highest entry index in the segment, by Raft group. For a segment that was not replayed, an
+    /// upper bound of the entries that were not overwritten.
     pub last: BTreeMap<u32, u64>,
-    /// End offset of the last batch.
-    pub end: u64,
+    /// End offset of the last batch. `None` if the segment was not replayed and the one that
+    /// recorded its end was recycled.
+    pub end: Option<u64>,
 }
 
 /// A segment file that recovery has opened but not yet replayed, with its header if that is valid.
-struct SegmentFile {
-    id: u64,
-    file: Arc<dyn DiskFile>,
-    header: Option<SegmentHeader>,
+pub(super) struct SegmentFile {
+    pub id: u64,
+    pub file: Arc<dyn DiskFile>,
+    pub header: Option<SegmentHeader>,
     /// Error message to use if `header` is `None`.
     header_error: &'static str,
 }
@@ -72,13 +74,15 @@ pub(super) struct LogRecovery<'a> {
 }
 
 impl LogRecovery<'_> {
-    /// Scans all segments without modifying them.
+    /// Scans the segments without modifying them. Of old, fully truncated segments, only the header
+    /// is read.
     pub fn scan_segments(&self) -> Result<RecoveryScan, OpenError> {
         let candidates = self.open_segment_files()?;
         let mut found = RecoveryScan {
             last_segment: candidates.last().map_or(0, |last| last.id),
             ..RecoveryScan::default()
         };
+        let start = self.find_replay_start(&candidates)?;
         for (at, candidate) in candidates.iter().enumerate() {
             let Some(header) = &candidate.header else {
                 self.fail_if_durable(&candidates[at..], 0, &candidate.header_error)?;
@@ -93,6 +97,12 @@ impl LogRecovery<'_> {
                 .map(|next| next.durable)
                 .filter(|(id, _)| *id == candidate.id)
                 .map(|(_, end)| end);
+            if at < start.skipped {
+                let (file, last) = (candidate.file.clone(), start.last.clone());
+                let skipped = RecoveredSegment { file, last, end };
+                found.segments.insert(candidate.id, skipped);
+                continue;
+            }
             // If the segment that recorded this one's end was recycled, only this segment's own
             // records can prove durability. Missing data then shows up as a gap in a group's log.
             let witnesses = match next {
@@ -254,7 +264,7 @@ impl LogRecovery<'_> {
         let read = RecoveredSegment {
             file,
             last,
-            end: at,
+            end: Some(at),
         };
         found.segments.insert(candidate.id, read);
         Ok((at, defect))

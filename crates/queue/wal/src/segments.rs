@@ -83,8 +83,8 @@ pub(super) struct Segment {
     pub generation: u32,
     /// Whether the garbage collector is still writing to the segment.
     pub open: bool,
-    /// End offset of the last batch. `None` for an unread garbage collector segment from before the
-    /// last restart.
+    /// End offset of the last batch. May be `None` for a segment that was not read at the last
+    /// startup.
     pub end: Option<u64>,
 }
 

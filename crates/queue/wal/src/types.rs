@@ -98,10 +98,10 @@ pub struct RecoveredLog {
     /// Number of bytes of an incomplete, unacknowledged final batch that recovery discarded. 0 if
     /// the log ended cleanly. Reported at startup.
     pub torn_bytes: u64,
-    /// Number of segments read. 0 means the log was never initialized or its disk was lost.
+    /// Number of segments found. 0 means the log was never initialized or its disk was lost.
     pub segments: usize,
     /// Acknowledged entries with corrupt payloads, all at or below [`LogConfig::applied`]. They are
-    /// fetched from another replica if still needed.
+    /// fetched from another replica if still needed. See [`LogConfig::startup_check_bytes`].
     pub damaged: Vec<DamagedEntry>,
 }
 
@@ -242,6 +242,10 @@ pub struct LogConfig {
     /// Raft group IDs under which this node's replicas write to the log, or `None` to keep all
     /// groups. Groups that are not listed are truncated to [`REMOVED_REPLICA_TRUNCATION_POINT`].
     pub replicas: Option<std::collections::BTreeSet<u32>>,
+    /// Bytes at the end of the log that are always verified at startup. Older segments are read
+    /// only if Raft still needs their entries. Corruption in the others is found when a body is
+    /// read, or by the scrubber.
+    pub startup_check_bytes: u64,
     /// Whether a background thread prepares spare segments. If not (in simulation), call
     /// [`super::Segments::recycle_and_create_spares`].
     pub background: bool,
@@ -254,6 +258,8 @@ impl LogConfig {
     pub const MAX_ENTRY_BYTES: u32 = (1 << 20) + (256 << 10);
     /// Default batch size. Disks reach full bandwidth at 1 to 4 MiB per flush.
     pub const DEFAULT_BATCH_BYTES: usize = 4 << 20;
+    /// Default number of bytes verified at startup: four seconds of a disk that reads 128 MiB/s.
+    pub const DEFAULT_STARTUP_CHECK_BYTES: u64 = 512 << 20;
 
     /// Returns the default config for the given cluster and store incarnation.
     pub fn new(cluster_id: ClusterId, incarnation: u128) -> Self {
@@ -266,6 +272,7 @@ impl LogConfig {
             batch_bytes: Self::DEFAULT_BATCH_BYTES,
             applied: BTreeMap::new(),
             replicas: None,
+            startup_check_bytes: Self::DEFAULT_STARTUP_CHECK_BYTES,
             background: true,
         }
     }

@@ -47,7 +47,7 @@ pub struct LogGarbageCollector {
     /// Source segments that were already verified using their metadata rows. Any body that is still
     /// live in such a segment is corrupt.
     examined: BTreeSet<u64>,
-    /// Segments with corruption. Startup reads all log segments and fails on corruption, so their
+    /// Segments with corruption. Startup may read them and fail on the corruption, so their
     /// live data is moved, regardless of cost, once the Raft log no longer needs them.
     corrupt_segments: BTreeSet<u64>,
     pub(super) last_batch_number: u64,

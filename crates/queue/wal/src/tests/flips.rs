@@ -60,6 +60,7 @@ fn config_with_applied_indexes(recovered: &RecoveredLog) -> LogConfig {
     let applied = [1, 2].map(|group| (group, recovered.groups[&group].last_index() - 2));
     LogConfig {
         applied: applied.into_iter().collect(),
+        startup_check_bytes: u64::MAX,
         ..small_segment_config()
     }
 }

@@ -5,6 +5,7 @@ mod flips;
 mod full_disk;
 mod model;
 mod real;
+mod replay_start;
 mod salvage;
 mod snapshot;
 mod walk;
@@ -25,6 +26,7 @@ fn small_segment_config() -> LogConfig {
         segment_bytes: 64 << 10,
         max_entry_bytes: 16 << 10,
         batch_bytes: 24 << 10,
+        startup_check_bytes: 0,
         background: false,
         ..LogConfig::new(ClusterId([7; 16]), 42)
     }
