@@ -1,6 +1,16 @@
 //! The tables of the database, with their names on disk and their numbers in snapshots.
 
+use std::sync::Arc;
+
+use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
+
+/// Target size of a table's files, as a multiple of its memtable size.
+///
+/// Keys start with the group, so every memtable overlaps all of level 1, which holds four files and
+/// is rewritten after every fourth memtable. fjall's default of 64 MiB suits memtables of that
+/// size. With ours, the cost of a new row would grow with the queue until level 1 held 256 MiB.
+pub(super) const MEMTABLES_PER_FILE: u64 = 2;
 
 /// The tables of the metadata database, each a fjall keyspace.
 #[derive(Clone)]
@@ -69,8 +79,15 @@ impl Keyspaces {
         replicated.into_iter().chain(local)
     }
 
+    /// Opens or creates the tables. An existing table keeps the settings it was created with.
     pub(super) fn open(database: &Database, memtable_bytes: u64) -> fjall::Result<Keyspaces> {
-        let options = || KeyspaceCreateOptions::default().max_memtable_size(memtable_bytes);
+        let options = || {
+            let file_bytes = MEMTABLES_PER_FILE * memtable_bytes;
+            let compaction = Leveled::default().with_table_target_size(file_bytes);
+            KeyspaceCreateOptions::default()
+                .max_memtable_size(memtable_bytes)
+                .compaction_strategy(Arc::new(compaction))
+        };
         let open = |name| database.keyspace(name, options);
         Ok(Keyspaces {
             messages: open("messages")?,

@@ -22,8 +22,11 @@ use super::{BLOCK_CACHE_BYTES, JOURNAL_BYTES_MAX, MEMTABLE_BYTES, StoreError, jo
 /// below [`super::ROW_BYTES_MAX`].
 const CONTROL_STATE_PART_BYTES: usize = 2048;
 
-/// Number of fjall background threads for memtable flushes and compaction.
-const FJALL_WORKER_THREADS: usize = 2;
+/// Number of fjall background threads: one that only flushes memtables, and one for each of the
+/// seven tables that every queued message writes to. In fjall 3.1, the first thread spins for as
+/// long as a compaction request finds all others busy (`worker_tick`), so with fewer threads a
+/// compaction occupies a second core. Idle threads sleep.
+const FJALL_WORKER_THREADS: usize = 8;
 
 /// Settings of the metadata store.
 #[derive(Clone, Debug)]

@@ -1,5 +1,6 @@
 //! Store tests: equivalence with in-memory rows, crashes, torn journals, and key and row encoding.
 
+mod backlog;
 mod config;
 mod cost;
 mod encoding;
