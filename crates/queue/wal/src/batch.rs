@@ -1,7 +1,9 @@
-//! Builds a write batch: consecutive records in a buffer, followed by the end record that commits
-//! them.
+//! Builds a write batch: consecutive records, followed by the end record that commits them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
 
 use super::record::{
     BLOCK_BYTES, BatchEnd, END_PAYLOAD_BYTES, END_RECORD_BYTES, HARD_STATE_PAYLOAD_BYTES,
@@ -10,13 +12,22 @@ use super::record::{
 };
 use super::{Entry, HardState, RecordLocation, RelocatedEntry};
 
-/// A batch of log records, buffered in memory and written with one `pwrite`.
+/// Size in bytes from which an entry's data is written from its own buffer. Copying less than a
+/// page costs about as much as another part in the vectored write.
+const SHARED_DATA_BYTES_MIN: usize = 4096;
+
+/// A batch of log records, held in memory and written with one `pwritev`.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
+    /// The batch's bytes, except those in `shared`.
     buffer: Vec<u8>,
+    /// Data that is not copied, each with the position in `buffer` at which it belongs.
+    shared: Vec<(usize, Bytes)>,
+    /// Total length of `shared`, in bytes.
+    shared_bytes: usize,
     segment: u64,
     number: u64,
-    /// Offset in the file of the buffer's first byte.
+    /// Offset in the file of the batch's first byte.
     start: u64,
     /// Length in bytes of the segment header that precedes the first record: 0 or one block.
     segment_header_len: usize,
@@ -42,6 +53,8 @@ impl Batch {
     /// Resets the batch to start at offset `start` of `segment`.
     pub fn begin(&mut self, segment: u64, start: u64, number: u64) {
         self.buffer.clear();
+        self.shared.clear();
+        self.shared_bytes = 0;
         self.segment = segment;
         self.start = start;
         self.number = number;
@@ -71,12 +84,12 @@ impl Batch {
     /// Returns the batch's size in bytes after adding a record with `more` payload bytes and the
     /// end record.
     pub fn len_with_record(&self, more: usize) -> u64 {
-        (self.buffer.len() + RECORD_HEADER_BYTES + more + END_RECORD_BYTES) as u64
+        (self.byte_len() + RECORD_HEADER_BYTES + more + END_RECORD_BYTES) as u64
     }
 
     /// Adds a Raft entry of `group` and returns its location in the segment.
     pub fn add_entry(&mut self, group: u32, entry: &Entry) -> RecordLocation {
-        let offset = self.start + self.buffer.len() as u64;
+        let offset = self.start + self.byte_len() as u64;
         let context_len = entry.context.len() as u32;
         let data_len = entry.data.len() as u32;
         let payload_crc = crc32c::crc32c_append(crc32c::crc32c(&entry.context), &entry.data);
@@ -91,7 +104,7 @@ impl Batch {
         };
         self.push_header(&header);
         self.buffer.extend_from_slice(&entry.context);
-        self.buffer.extend_from_slice(&entry.data);
+        self.push_data(&entry.data);
         let last = self.last_indexes.entry(group).or_default();
         *last = (*last).max(entry.index);
         RecordLocation {
@@ -105,7 +118,7 @@ impl Batch {
     /// Adds a copy of a committed entry's data that is being moved out of an older segment. Returns
     /// the copy's location.
     pub fn add_relocated_body(&mut self, group: u32, index: u64, data: &[u8]) -> RecordLocation {
-        let offset = self.start + self.buffer.len() as u64;
+        let offset = self.start + self.byte_len() as u64;
         let header = RecordHeader {
             index,
             ..self.new_record_header(RecordType::RelocatedBody, group)
@@ -122,7 +135,7 @@ impl Batch {
     /// Adds a body copied by the garbage collector. Its digest takes the place of an entry's
     /// context.
     pub fn add_collected_body(&mut self, body: &RelocatedEntry) -> RecordLocation {
-        let offset = self.start + self.buffer.len() as u64;
+        let offset = self.start + self.byte_len() as u64;
         let (context_len, data_len) = (body.digest.0.len() as u32, body.data.len() as u32);
         let header = RecordHeader {
             len: context_len + data_len,
@@ -134,7 +147,7 @@ impl Batch {
         };
         self.push_header(&header);
         self.buffer.extend_from_slice(&body.digest.0);
-        self.buffer.extend_from_slice(&body.data);
+        self.push_data(&body.data);
         RecordLocation {
             segment: self.segment,
             offset: offset as u32,
@@ -173,20 +186,42 @@ impl Batch {
         self.push(header, &[]);
     }
 
-    /// Appends the end record. Returns the block-aligned bytes and their file offset.
-    pub fn finish(&mut self, durable: LogPosition) -> (&[u8], u64) {
+    /// Appends the end record. Returns the batch's consecutive parts, and the block-aligned range
+    /// of the file that they fill.
+    pub fn finish(&mut self, durable: LogPosition) -> (Vec<&[u8]>, Range<u64>) {
         let end = BatchEnd {
             batch: self.number,
             records: self.records,
-            bytes: (self.buffer.len() - self.segment_header_len) as u32,
+            bytes: (self.byte_len() - self.segment_header_len) as u32,
             chain_crc: self.chain_crc,
             durable,
         };
         let header = self.new_record_header(RecordType::BatchEnd, 0);
         self.push(header, &end.encode());
-        self.buffer
-            .resize(self.buffer.len().next_multiple_of(BLOCK_BYTES as usize), 0);
-        (&self.buffer, self.start)
+        let padded = self.byte_len().next_multiple_of(BLOCK_BYTES as usize);
+        self.buffer.resize(padded - self.shared_bytes, 0);
+        let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * self.shared.len() + 1);
+        let mut from = 0;
+        for (at, data) in &self.shared {
+            parts.push(&self.buffer[from..*at]);
+            parts.push(data);
+            from = *at;
+        }
+        parts.push(&self.buffer[from..]);
+        (parts, self.start..self.start + padded as u64)
+    }
+
+    fn byte_len(&self) -> usize {
+        self.buffer.len() + self.shared_bytes
+    }
+
+    fn push_data(&mut self, data: &Bytes) {
+        if data.len() < SHARED_DATA_BYTES_MIN {
+            self.buffer.extend_from_slice(data);
+        } else {
+            self.shared.push((self.buffer.len(), data.clone()));
+            self.shared_bytes += data.len();
+        }
     }
 
     fn new_record_header(&self, kind: RecordType, group: u32) -> RecordHeader {

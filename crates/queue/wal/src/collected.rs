@@ -194,7 +194,7 @@ impl GcSegmentWriter {
         }))
     }
 
-    /// Writes the batch with one `pwrite` and one `fdatasync`. If the disk is full, its bodies are
+    /// Writes the batch with one `pwritev` and one `fdatasync`. If the disk is full, its bodies are
     /// not added to `copies`.
     fn flush(
         &mut self,
@@ -209,8 +209,8 @@ impl GcSegmentWriter {
         else {
             return Ok(());
         };
-        let (bytes, start) = self.batch.finish((0, 0));
-        if let Err(error) = open.file.write_at(bytes, start) {
+        let (parts, range) = self.batch.finish((0, 0));
+        if let Err(error) = open.file.write_parts_at(&parts, range.start) {
             // Nothing references the partial write, and the next batch overwrites it.
             buffered.clear();
             return if is_no_space(&error) {
@@ -223,12 +223,12 @@ impl GcSegmentWriter {
         // unpinned.
         self.segments.pin(copies.pin, [open.id]);
         open.file.sync_data()?;
-        open.tail = start + bytes.len() as u64;
+        open.tail = range.end;
         if let Some(segment) = self.segments.0.lock().segments.get_mut(&open.id) {
             segment.end = Some(open.tail);
         }
         self.next_batch += 1;
-        self.segments.0.add_flushed_bytes(bytes.len() as u64);
+        self.segments.0.add_flushed_bytes(range.end - range.start);
         copies.locations.append(buffered);
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 use std::fs;
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,6 +12,8 @@ use std::sync::Arc;
 pub trait DiskFile: Debug + Send + Sync {
     /// Writes all of `bytes` at offset `at`. Durable only after [`DiskFile::sync_data`].
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
+    /// Like [`DiskFile::write_at`] for the concatenation of `parts`.
+    fn write_parts_at(&self, parts: &[&[u8]], at: u64) -> io::Result<()>;
     /// Reads at offset `at` until `into` is full or the file ends; returns how many bytes.
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize>;
     /// Calls `fdatasync`. After an error the file's content is unknown, so never retry.
@@ -60,6 +62,25 @@ impl DiskFile for RealFile {
         self.0.write_all_at(bytes, at)
     }
 
+    fn write_parts_at(&self, parts: &[&[u8]], mut at: u64) -> io::Result<()> {
+        let parts = parts.iter().filter(|part| !part.is_empty());
+        let mut slices: Vec<IoSlice<'_>> = parts.map(|part| IoSlice::new(part)).collect();
+        let mut rest = &mut slices[..];
+        // One call may write less, and takes at most `IOV_MAX` (1,024) parts.
+        while !rest.is_empty() {
+            match rustix::io::pwritev(&self.0, rest, at) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => {
+                    IoSlice::advance_slices(&mut rest, written);
+                    at += written as u64;
+                }
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
         let mut done = 0;
         while done < into.len() {
@@ -97,7 +118,7 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Writes zeros to `file` from byte offset `from` up to `to`, 1 MiB at a time.
+/// Writes zeros to `file` from byte offset `from` up to `to`.
 pub(super) fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
     let mut at = from;
     while at < to {
@@ -108,8 +129,10 @@ pub(super) fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result
     Ok(())
 }
 
-/// Bytes per write when zero-filling a file. Small enough not to delay a flush for long.
-const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
+/// Bytes per write when zero-filling a file. Linux caches the file in folios as large as the write,
+/// and ext4 visits every block of a folio to flush any part of it. After filling with writes of
+/// 1 MiB, flushing a 12 KiB batch took a quarter more CPU time.
+const ZERO_FILL_CHUNK_BYTES: usize = 64 << 10;
 
 /// Static zero buffer. Allocating one per write would make the kernel clear the memory each time.
 static ZERO_BUFFER: [u8; ZERO_FILL_CHUNK_BYTES] = [0; ZERO_FILL_CHUNK_BYTES];

@@ -1,5 +1,5 @@
 //! A node's segmented write-ahead log. All Raft groups share one stream of batches, each written
-//! with one `pwrite` and one `fdatasync`.
+//! with one `pwritev` and one `fdatasync`.
 //!
 //! Message bodies are stored only here. A batch is valid only with its end record. A segment is
 //! recycled whole once all its entries are applied and truncated and it holds no live body.

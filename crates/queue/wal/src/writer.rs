@@ -1,4 +1,4 @@
-//! The single writer for a device. Batches the tasks of all groups, with one `pwrite` and one
+//! The single writer for a device. Batches the tasks of all groups, with one `pwritev` and one
 //! `fdatasync` per batch.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -393,7 +393,7 @@ impl LogWriter {
         self.ensure_room_for_record(payload, priority)
     }
 
-    /// Writes the batch with one `pwrite` and one `fdatasync`, then starts a new batch.
+    /// Writes the batch with one `pwritev` and one `fdatasync`, then starts a new batch.
     fn flush(&mut self, progress: &mut WriteProgress) -> Result<(), PlacementError> {
         let Some(active) = self.active.as_mut().filter(|_| !self.batch.is_empty()) else {
             progress
@@ -401,8 +401,8 @@ impl LogWriter {
                 .extend(progress.buffered.drain(..).map(|(_, written)| written));
             return Ok(());
         };
-        let (bytes, start) = self.batch.finish(self.durable);
-        if let Err(error) = active.file.write_at(bytes, start) {
+        let (parts, range) = self.batch.finish(self.durable);
+        if let Err(error) = active.file.write_parts_at(&parts, range.start) {
             if !is_no_space(&error) {
                 return Err(PlacementError::Fatal(error));
             }
@@ -419,8 +419,8 @@ impl LogWriter {
         if !planted(InjectedBug::NoSync) {
             active.file.sync_data()?;
         }
-        active.tail = start + bytes.len() as u64;
-        self.segments.0.add_flushed_bytes(bytes.len() as u64);
+        active.tail = range.end;
+        self.segments.0.add_flushed_bytes(range.end - range.start);
         self.durable = (active.id, active.tail);
         let freshly = mem::take(&mut active.header_pending);
         let id = active.id;

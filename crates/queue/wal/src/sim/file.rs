@@ -49,6 +49,10 @@ impl DiskFile for SimFile {
         if fails { state.cut_power() } else { Ok(()) }
     }
 
+    fn write_parts_at(&self, parts: &[&[u8]], at: u64) -> io::Result<()> {
+        self.write_at(&parts.concat(), at)
+    }
+
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
         let (state, _) = self.begin_operation()?;
         let requested = at..at + into.len() as u64;

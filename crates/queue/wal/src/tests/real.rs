@@ -46,6 +46,30 @@ fn writes_survive_restart() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+/// The batch mixes copied and shared data, and has more parts than one `pwritev` takes.
+#[test]
+fn batch_of_many_parts_survives_restart() -> Result<(), Box<dyn std::error::Error>> {
+    let dir = tempfile::tempdir()?;
+    let config = LogConfig {
+        segment_bytes: 5 << 20,
+        batch_bytes: LogConfig::DEFAULT_BATCH_BYTES,
+        ..small_segment_config()
+    };
+    let entry = |index: u64| sample_entry(index, 1, [5_500, 5_601, 300][index as usize % 3], 0);
+    let entries: Vec<_> = (1..=900).map(entry).collect();
+    let (mut writer, reader, _) = Log::open(dir.path(), config.clone())?;
+    writer.write(&[entries_write_task(1, 1, entries.clone())])?;
+    drop((writer, reader));
+
+    let (_writer, reader, recovered) = Log::open(dir.path(), config)?;
+    let found = &recovered.groups[&1].entries;
+    assert_eq!((found.len(), recovered.torn_bytes), (entries.len(), 0));
+    for (found, entry) in found.iter().zip(&entries) {
+        assert_eq!(reader.read_entry(found.location, 1, found.index)?, *entry);
+    }
+    Ok(())
+}
+
 #[test]
 fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
