@@ -198,6 +198,11 @@ impl Segments {
         table.segments.iter().map(info).collect()
     }
 
+    /// Returns the number of segments that hold records.
+    pub fn count(&self) -> usize {
+        self.0.lock().segments.len()
+    }
+
     /// Returns disk usage. Queries the file system, which takes a few microseconds.
     pub fn disk_usage(&self) -> DiskUsage {
         self.0.compute_disk_usage(&self.0.lock())

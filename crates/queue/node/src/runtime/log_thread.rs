@@ -73,6 +73,25 @@ pub struct LogThread {
     pub metadata_bytes: u64,
     /// Bytes of the disk used by the history.
     pub history_bytes: u64,
+    /// Number of log segments at the last disk usage check.
+    pub segments_at_disk_check: usize,
+    pub metrics: WriteMetrics,
+}
+
+/// Handles of the metrics that every write updates, so that they are looked up once.
+pub struct WriteMetrics {
+    flush_seconds: metrics::Histogram,
+    bytes: metrics::Counter,
+}
+
+impl WriteMetrics {
+    /// Registers the metrics with the installed recorder.
+    pub fn register() -> WriteMetrics {
+        WriteMetrics {
+            flush_seconds: metrics::histogram!("postroad_log_flush_seconds"),
+            bytes: metrics::counter!("postroad_log_bytes_total"),
+        }
+    }
 }
 
 /// Limits disk writes to a byte rate. Idle time earns no credit, so other users of the device never
@@ -266,14 +285,17 @@ impl LogThread {
                         let over = pace.completion_time(begun, bytes);
                         thread::sleep(over.saturating_duration_since(Instant::now()));
                     }
-                    metrics::histogram!("postroad_log_flush_seconds").record(begun.elapsed());
-                    metrics::counter!("postroad_log_bytes_total").increment(bytes as u64);
+                    self.metrics.flush_seconds.record(begun.elapsed());
+                    self.metrics.bytes.increment(bytes as u64);
                     self.mailboxes
                         .raft
                         .send_and_process_inline(RaftThreadEvent::Persisted(written));
                     // Check immediately, or writes before the next scan could use the disk space
-                    // reserved for recording delivery results.
-                    self.check_disk_full();
+                    // reserved for recording delivery results. Segments are preallocated, so a
+                    // write takes space only by starting one.
+                    if self.segments.count() != self.segments_at_disk_check {
+                        self.check_disk_full();
+                    }
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
                     if !written.is_empty() {
@@ -431,6 +453,7 @@ impl LogThread {
     /// Returns the disk usage. If the disk became full or has room again, logs the change and
     /// notifies the Raft thread.
     fn check_disk_full(&mut self) -> DiskUsage {
+        self.segments_at_disk_check = self.segments.count();
         let disk = self.segments.disk_usage();
         if self.directory.is_own_disk_full() != disk.full {
             if disk.full {

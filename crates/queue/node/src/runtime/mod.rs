@@ -218,6 +218,8 @@ impl NodeThreads {
             written_at: Instant::now(),
             metadata_bytes: 0,
             history_bytes: 0,
+            segments_at_disk_check: 0,
+            metrics: log_thread::WriteMetrics::register(),
         };
         let (headers, header_reads) = mpsc::channel();
         let state_thread = state::StateThread::new(
