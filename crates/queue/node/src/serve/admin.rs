@@ -2,7 +2,7 @@
 //! query.
 
 use futures::StreamExt;
-use leader::UpgradeMode;
+use leader::{BodyExtentLocation, UpgradeMode};
 use proto::v1;
 use queue::control::raft_group_of_shard;
 use rpc::grpc::admin_server::Admin;
@@ -12,6 +12,7 @@ use rpc::{Role, RpcPermission, require_permission};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::bodies::align_fetch_to_entries;
 use super::{AppendResponseStream, GrpcServices, ResponseStream, SettleResponseStream};
 use crate::event::{
     MembershipCall, RaftThreadEvent, ShardRequest, StateThreadEvent, UpgradeCommand,
@@ -73,7 +74,7 @@ impl Queue for GrpcServices {
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<v1::FetchResponse>, Status> {
         require_permission(&request, RpcPermission::Fetch)?;
-        self.read_body_range(request.into_inner())
+        self.read_body_range(request.into_inner(), align_fetch_to_entries)
             .await
             .map(Response::new)
     }
@@ -204,7 +205,7 @@ impl Admin for GrpcServices {
             offset: params.offset,
             length: FETCH_BYTES_MAX,
         };
-        let v1::FetchResponse { data, not_leader } = self.read_body_range(range).await?;
+        let v1::FetchResponse { data, not_leader } = self.read_body_range(range, |_, _| {}).await?;
         // Audit-log every byte range. If only the first were logged, a reader could avoid the log
         // by skipping the first byte.
         if !data.is_empty() {
@@ -307,14 +308,16 @@ impl Admin for GrpcServices {
 }
 
 impl GrpcServices {
-    /// Reads a byte range of a message body. The caller must have authorized the request.
-    async fn read_body_range(
+    /// Reads a byte range of a message body, after `shorten` has seen its offset and pieces. The
+    /// caller must have authorized the request.
+    pub(super) async fn read_body_range(
         &self,
         mut request: v1::FetchRequest,
+        shorten: fn(u64, &mut Vec<BodyExtentLocation>),
     ) -> Result<v1::FetchResponse, Status> {
         request.length = request.length.min(FETCH_BYTES_MAX);
         let group = raft_group_of_shard(request.shard);
-        let pieces = match self
+        let mut pieces = match self
             .query_shard(|to| ShardRequest::Locate(request.clone(), to))
             .await?
         {
@@ -326,6 +329,7 @@ impl GrpcServices {
                 });
             }
         };
+        shorten(request.offset, &mut pieces);
         // The data is empty if the message has left the queue or the range is past the end of its
         // body.
         let data = self

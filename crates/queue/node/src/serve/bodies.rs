@@ -57,6 +57,16 @@ pub(super) fn next_body_read_batch(
     reads
 }
 
+/// Ends a Fetch response at the end of a log entry, so that the client's next request starts at
+/// one. An entry is read and verified whole, so ranges that straddle entries would read each twice.
+///
+/// The response at `offset` 0 keeps its length: delivery nodes parse a bounce from it alone.
+pub(super) fn align_fetch_to_entries(offset: u64, pieces: &mut Vec<BodyExtentLocation>) {
+    if offset > 0 && pieces.len() > 1 {
+        pieces.pop_if(|last| last.offset + last.length < u64::from(last.location.data_len));
+    }
+}
+
 impl GrpcServices {
     /// Reads one message body, fetching locally unreadable pieces from another replica.
     pub(super) async fn read_body(
@@ -138,6 +148,31 @@ mod tests {
                 bytes: length,
             },
         }
+    }
+
+    #[test]
+    fn later_fetches_end_at_an_entry_boundary() {
+        let aligned = |offset, ranges: &[(u64, u64)]| {
+            let piece = |&(offset, length): &(u64, u64)| BodyExtentLocation {
+                index: 1,
+                location: wal::RecordLocation {
+                    segment: 1,
+                    offset: 0,
+                    context_len: 0,
+                    data_len: 100,
+                },
+                offset,
+                length,
+            };
+            let mut pieces = ranges.iter().map(piece).collect();
+            align_fetch_to_entries(offset, &mut pieces);
+            pieces.iter().map(|piece| piece.length).collect::<Vec<_>>()
+        };
+        assert_eq!(aligned(90, &[(90, 10), (0, 90)]), [10]);
+        assert_eq!(aligned(90, &[(90, 10), (0, 100)]), [10, 100]);
+        assert_eq!(aligned(0, &[(0, 100), (0, 90)]), [100, 90]);
+        // An empty response would mean that the message has left the queue.
+        assert_eq!(aligned(100, &[(0, 90)]), [90]);
     }
 
     #[test]
