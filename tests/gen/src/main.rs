@@ -76,6 +76,7 @@ fn generate_grpc_code(root: &Path) -> Result<Vec<GeneratedFile>> {
     tonic_prost_build::configure()
         // Use `Bytes`, so that bodies are sliced from a frame without copying.
         .bytes(".")
+        .codec_path("crate::codec::ReservingCodec")
         .emit_rerun_if_changed(false)
         .out_dir(out.path())
         .compile_fds(descriptors)

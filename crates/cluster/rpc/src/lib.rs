@@ -7,6 +7,7 @@
 //! - [`listen`] opens dual-stack listening sockets.
 
 pub mod client;
+mod codec;
 mod describe;
 pub mod identity;
 pub mod listen;
