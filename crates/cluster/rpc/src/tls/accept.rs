@@ -19,15 +19,15 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::{
-    HTTP2_FRAME_BYTES, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_WINDOW_BYTES, NodeTls,
-    format_error_chain, verify,
+    BufferedSocket, HTTP2_FRAME_BYTES, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_WINDOW_BYTES,
+    NodeTls, TLS_SEND_BUFFER_BYTES, format_error_chain, prepare_socket, verify,
 };
 use crate::identity::AuthenticatedPeer;
 use util::LogLimiter;
 
 /// TLS handshake timeout. A normal handshake takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum concurrent handshakes, at about 30 KiB each. Further connections wait in the kernel's
+/// Maximum concurrent handshakes, at about 100 KiB each. Further connections wait in the kernel's
 /// backlog.
 const CONCURRENT_HANDSHAKES_MAX: usize = 256;
 /// Delay after a failed accept, for example when file descriptors run out.
@@ -155,10 +155,11 @@ async fn handshake(
     address: SocketAddr,
     tls: &NodeTls,
 ) -> io::Result<AcceptedTlsStream> {
-    socket.set_nodelay(true)?;
-    let stream = TlsAcceptor::from(tls.server_config())
-        .accept(socket)
+    let mut stream = TlsAcceptor::from(tls.server_config())
+        .accept(prepare_socket(socket)?)
         .await?;
+    let (_, session) = stream.get_mut();
+    session.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
     // The TLS verifier has already validated the certificate. Parse it again only to extract the
     // peer's identity.
     let identity = stream
@@ -178,7 +179,7 @@ async fn handshake(
 /// An accepted connection: its requests carry a [`AuthenticatedPeer`].
 #[derive(Debug)]
 pub struct AcceptedTlsStream {
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<BufferedSocket>,
     peer: AuthenticatedPeer,
     shutdown: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }

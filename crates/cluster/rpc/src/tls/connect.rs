@@ -19,7 +19,8 @@ use tonic::transport::Endpoint;
 use tower::Service;
 
 use super::{
-    HTTP2_FRAME_BYTES, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_WINDOW_BYTES, NodeTls, verify,
+    BufferedSocket, HTTP2_FRAME_BYTES, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_WINDOW_BYTES,
+    NodeTls, TLS_SEND_BUFFER_BYTES, prepare_socket, verify,
 };
 
 /// Timeout for TCP connect and TLS handshake together. A dead address must not delay trying the
@@ -77,21 +78,20 @@ impl QueueTlsConnector {
         }
     }
 
-    async fn connect(self, uri: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+    async fn connect(self, uri: Uri) -> io::Result<TokioIo<TlsStream<BufferedSocket>>> {
         let host = uri.host().unwrap_or_default();
         // An IPv6 literal has brackets in a URI, but not in a socket address.
         let bare_host = host.trim_start_matches('[').trim_end_matches(']');
         let port = uri.port_u16().unwrap_or_default();
         let attempt = async {
-            let socket = TcpStream::connect((bare_host, port)).await?;
-            socket.set_nodelay(true)?;
+            let socket = prepare_socket(TcpStream::connect((bare_host, port)).await?)?;
             // rustls requires a server name, but it is neither checked nor sent.
             let name = ServerName::try_from("queue").map_err(io::Error::other)?;
             TlsConnector::from(self.tls.client_config())
                 .connect(name, socket)
                 .await
         };
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, attempt)
+        let mut stream = tokio::time::timeout(CONNECT_TIMEOUT, attempt)
             .await
             .unwrap_or_else(|_| {
                 let text = format!("connection timed out after {} s", CONNECT_TIMEOUT.as_secs());
@@ -120,12 +120,14 @@ impl QueueTlsConnector {
                 )));
             }
         }
+        let (_, session) = stream.get_mut();
+        session.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
         Ok(TokioIo::new(stream))
     }
 }
 
 impl Service<Uri> for QueueTlsConnector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = TokioIo<TlsStream<BufferedSocket>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
 

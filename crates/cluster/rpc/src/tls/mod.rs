@@ -20,6 +20,8 @@ use parking_lot::{Mutex, RwLock};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor, UnixTime};
+use tokio::io::BufReader;
+use tokio::net::TcpStream;
 
 use crate::identity::{Identity, Role};
 use crate::pki::{CA_CERTIFICATE_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE, sha256_first_48_bits};
@@ -47,13 +49,28 @@ const ALPN_HTTP2: &[u8] = b"h2";
 /// holds 6 ms of a 10 Gbit/s link.
 pub const HTTP2_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 pub use proto::limits::MESSAGE_BYTES_MAX;
-/// HTTP/2 frame size in bytes, equal to four TLS records. The default 16 KiB costs 10% more CPU
-/// with 10 KiB bodies.
-const HTTP2_FRAME_BYTES: u32 = 64 * 1024;
+/// HTTP/2 frame size in bytes. With its 9-byte header, a frame fills eight TLS records. Each frame
+/// costs a system call, but tonic copies the first frame of each gRPC message twice.
+const HTTP2_FRAME_BYTES: u32 = 128 * 1024 - 9;
+/// Maximum encrypted bytes that wait for a connection's socket. It exceeds an HTTP/2 frame plus the
+/// small frames before it, so that they leave in one write.
+const TLS_SEND_BUFFER_BYTES: usize = 256 * 1024;
+/// Size in bytes of the buffer between a socket and rustls, which by itself reads only 4 to 18 KiB
+/// per system call.
+const SOCKET_READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Keepalive ping interval, also on idle connections.
 const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A peer that has not answered a ping for this long is dead.
 const HTTP2_PING_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A TCP connection between nodes. Only reads are buffered.
+type BufferedSocket = BufReader<TcpStream>;
+
+/// Prepares a new TCP connection for its TLS handshake.
+fn prepare_socket(socket: TcpStream) -> std::io::Result<BufferedSocket> {
+    socket.set_nodelay(true)?;
+    Ok(BufReader::with_capacity(SOCKET_READ_BUFFER_BYTES, socket))
+}
 
 /// Why a node's certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
