@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Forwards streams to the node and records which were opened.
+/// Forwards calls to the node and records which were made.
 struct StreamRecordingNode {
     node: Arc<dyn InProcessQueueNode>,
     opened: Mutex<Vec<&'static str>>,
@@ -51,13 +52,23 @@ impl InProcessQueueNode for StreamRecordingNode {
         self.opened.lock().push("settle");
         self.node.open_settle_stream(role, to)
     }
+
+    fn fetch(
+        &self,
+        role: Role,
+        request: v1::FetchRequest,
+    ) -> BoxFuture<'_, Result<v1::FetchResponse, tonic::Status>> {
+        self.opened.lock().push("fetch");
+        self.node.fetch(role, request)
+    }
 }
 
-async fn append_sample_message(edge: &QueueClient) {
+async fn append_sample_message(edge: &QueueClient) -> proto::Ulid {
     edge.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
     let body = Bytes::from_static(b"Subject: local\r\n\r\ntext\r\n");
-    let (_, result) = append_message(edge, "someone@example.test", &body).await;
+    let (id, result) = append_message(edge, "someone@example.test", &body).await;
     assert_eq!(result, AppendResult::Created);
+    id
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,12 +84,24 @@ async fn mail_uses_in_process_streams() {
     });
     let nodes = InProcessNodeRegistry::default();
     let _registered = nodes.register(address, watched.clone());
-    append_sample_message(&queue.in_process_client("edge", &nodes).unwrap()).await;
+    let id = append_sample_message(&queue.in_process_client("edge", &nodes).unwrap()).await;
     let delivery = queue.in_process_client("delivery", &nodes).unwrap();
+    delivery.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
+    let shard = delivery.current_topology().shard_of_message(id);
+    // A message is acknowledged when it is committed, but found only when it is applied.
+    let fetch = async {
+        loop {
+            match delivery.fetch_body_range(shard, id, 9, 5).await {
+                Err(rpc::CallError::Gone) => tokio::time::sleep(Duration::from_millis(10)).await,
+                result => break result.unwrap(),
+            }
+        }
+    };
+    assert_eq!(timeout(WAIT_TIMEOUT, fetch).await.unwrap(), "local");
     lease_and_settle_all_items(&delivery, 4, 1).await.unwrap();
     let mut opened = watched.opened.lock().clone();
     opened.dedup();
-    assert_eq!(opened[..3], ["append", "lease", "settle"]);
+    assert_eq!(opened[..4], ["append", "fetch", "lease", "settle"]);
     let summary = queue
         .client_for_role("admin")
         .unwrap()
@@ -102,9 +125,12 @@ async fn in_process_streams_enforce_role_permissions() {
             .err(),
         node.open_settle_stream(Role::Edge, stream::empty().boxed())
             .err(),
+        node.fetch(Role::Edge, v1::FetchRequest::default())
+            .await
+            .err(),
     ];
     let codes = refusals.map(|refusal| refusal.map(|status| status.code()));
-    assert_eq!(codes, [Some(tonic::Code::PermissionDenied); 3]);
+    assert_eq!(codes, [Some(tonic::Code::PermissionDenied); 4]);
 }
 
 /// Checks that in-process streams end when their node stops, and that clients reconnect after a

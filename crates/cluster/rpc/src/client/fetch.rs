@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use ulid::Ulid;
 
+use super::route::QueueNodeLink;
 use super::{CallError, QueueClient};
 use crate::grpc::queue_client::QueueClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
@@ -10,8 +11,9 @@ use proto::ulid_bytes;
 use proto::v1::FetchRequest;
 
 impl QueueClient {
-    /// Fetches a byte range of a body from the shard's leader, at most 1 MiB per call and shorter
-    /// at the end of the body. Returns [`CallError::Gone`] if the message has left the queue.
+    /// Fetches a byte range of a body from the shard's leader, at most 1 MiB per call. The result
+    /// is shorter at the end of the body, and may be shorter whenever `offset` is not 0. Returns
+    /// [`CallError::Gone`] if the message has left the queue.
     pub async fn fetch_body_range(
         &self,
         shard: u32,
@@ -20,20 +22,26 @@ impl QueueClient {
         length: u32,
     ) -> Result<Bytes, CallError> {
         let message = ulid_bytes(message);
-        let call = |channel| {
+        let call = |link: &QueueNodeLink| {
             let request = FetchRequest {
                 shard,
                 message: message.clone(),
                 offset,
                 length,
             };
+            // Only gRPC can limit a call to a tenant.
+            let local = link.in_process_node().filter(|_| self.tenant.is_none());
+            let channel = link.channel_for(self.tenant.as_ref());
             async move {
+                if let Some((node, role)) = local {
+                    return node.fetch(role, request).await.map(tonic::Response::new);
+                }
                 let mut stub = Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 stub.fetch(request).await
             }
         };
         let found = self
-            .call_shard_leader(shard, self.inner.retry_timeout, call, |r| {
+            .call_shard_leader_link(shard, self.inner.retry_timeout, call, |r| {
                 r.not_leader.as_ref()
             })
             .await?;

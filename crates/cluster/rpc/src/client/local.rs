@@ -1,16 +1,20 @@
-//! Access to queue nodes in the client's own process. Append, Lease and Settle streams skip
-//! encoding, TLS and sockets. All other calls use gRPC, as do these streams while the node is not
+//! Access to queue nodes in the client's own process. Append, Lease, Settle and Fetch skip
+//! encoding, TLS and sockets. All other calls use gRPC, as do these while the node is not
 //! registered.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use crate::Role;
-use proto::v1::{AppendAnswers, AppendFrame, LeaseEvents, LeaseFrame, SettleAnswers, SettleFrame};
+use proto::v1::{
+    AppendAnswers, AppendFrame, FetchRequest, FetchResponse, LeaseEvents, LeaseFrame,
+    SettleAnswers, SettleFrame,
+};
 
 /// The messages flowing in one direction of an RPC stream, over gRPC or within the process.
 pub type RpcMessageStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -18,8 +22,8 @@ pub type RpcMessageStream<T> = BoxStream<'static, Result<T, Status>>;
 /// The result of opening a stream: its responses, or an error status.
 pub type OpenStreamResult<T> = Result<RpcMessageStream<T>, Status>;
 
-/// In-process access to a queue node's Append, Lease and Settle streams. Each method checks the
-/// caller's role, as the gRPC service does.
+/// In-process access to a queue node's Append, Lease, Settle and Fetch calls. Each method checks
+/// the caller's role, as the gRPC service does.
 pub trait InProcessQueueNode: Send + Sync {
     /// Opens an Append stream, on which the caller adds messages to the queue.
     fn open_append_stream(
@@ -39,6 +43,12 @@ pub trait InProcessQueueNode: Send + Sync {
         caller: Role,
         frames: RpcMessageStream<SettleFrame>,
     ) -> OpenStreamResult<SettleAnswers>;
+    /// Reads a range of a message's body for a delivery node.
+    fn fetch(
+        &self,
+        caller: Role,
+        request: FetchRequest,
+    ) -> BoxFuture<'_, Result<FetchResponse, Status>>;
 }
 
 /// The running queue nodes in this process, by client address. Clones share the same set.

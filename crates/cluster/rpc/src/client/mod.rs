@@ -397,17 +397,25 @@ impl QueueClient {
     where
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
+        self.call_link(address, |link| call(link.channel_for(self.tenant.as_ref())))
+            .await
+    }
+
+    /// Like [`QueueClient::call_node`], but `call` chooses how to use the link to the node.
+    async fn call_link<R, F>(
+        &self,
+        address: &str,
+        call: impl FnOnce(&QueueNodeLink) -> F,
+    ) -> Result<R, RpcAttemptError>
+    where
+        F: Future<Output = Result<tonic::Response<R>, Status>>,
+    {
         let node = self
             .inner
             .nodes
             .get(address)
             .map_err(|error| RpcAttemptError::Retryable(error.to_string()))?;
-        match tokio::time::timeout(
-            SINGLE_RPC_TIMEOUT,
-            call(node.link.channel_for(self.tenant.as_ref())),
-        )
-        .await
-        {
+        match tokio::time::timeout(SINGLE_RPC_TIMEOUT, call(&node.link)).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) if is_permanent_error(&status) => {
                 let error = if matches!(self.inner.nodes.config.route, QueueTransport::Gateway(_)) {
@@ -446,11 +454,27 @@ impl QueueClient {
     where
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
+        let call = |link: &QueueNodeLink| call(link.channel_for(self.tenant.as_ref()));
+        self.call_shard_leader_link(shard, retry_timeout, call, redirect)
+            .await
+    }
+
+    /// Like [`QueueClient::call_shard_leader`], but `call` chooses how to use the link to the node.
+    async fn call_shard_leader_link<R, F>(
+        &self,
+        shard: u32,
+        retry_timeout: Duration,
+        call: impl Fn(&QueueNodeLink) -> F,
+        redirect: impl Fn(&R) -> Option<&NotLeader>,
+    ) -> Result<R, CallError>
+    where
+        F: Future<Output = Result<tonic::Response<R>, Status>>,
+    {
         let mut retry_state = RetryState::new(shard, Some(Instant::now() + retry_timeout));
         let mut last;
         loop {
             let address = self.next_attempt_address(&mut retry_state);
-            match self.call_node(&address, &call).await {
+            match self.call_link(&address, &call).await {
                 Ok(answer) => match redirect(&answer) {
                     None => return Ok(answer),
                     Some(not_leader) => {

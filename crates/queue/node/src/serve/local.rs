@@ -1,6 +1,7 @@
-//! The Append, Lease and Settle streams for clients in this process.
+//! The Append, Lease, Settle and Fetch calls for clients in this process.
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use proto::v1;
 use rpc::client::{InProcessQueueNode, OpenStreamResult, RpcMessageStream};
 use rpc::{Role, RpcPermission};
@@ -8,13 +9,24 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::GrpcServices;
+use super::bodies::align_fetch_to_entries;
 
-/// Serves the Append, Lease and Settle streams to in-process clients.
+/// Serves the Append, Lease, Settle and Fetch calls to in-process clients.
 pub struct InProcessServices {
     pub(crate) services: GrpcServices,
     /// Cancelling this ends all streams, like closing connections. Their tasks would otherwise keep
     /// the store open.
     pub(crate) shutdown: CancellationToken,
+}
+
+fn check_permission(caller: Role, right: RpcPermission) -> Result<(), Status> {
+    if rpc::role_has_permission(caller, right) {
+        return Ok(());
+    }
+    Err(Status::permission_denied(format!(
+        "the queue rejected the request: a client with role {caller} does not have the {right:?} \
+         permission"
+    )))
 }
 
 impl InProcessServices {
@@ -25,13 +37,7 @@ impl InProcessServices {
         frames: RpcMessageStream<Q>,
         serve: impl FnOnce(RpcMessageStream<Q>) -> RpcMessageStream<A>,
     ) -> OpenStreamResult<A> {
-        if !rpc::role_has_permission(caller, right) {
-            let text = format!(
-                "the queue rejected the request: a client with role {caller} does \
-             not have the {right:?} permission"
-            );
-            return Err(Status::permission_denied(text));
-        }
+        check_permission(caller, right)?;
         self.services.check_running()?;
         let over = self.shutdown.child_token();
         let guard = over.clone().drop_guard();
@@ -69,5 +75,20 @@ impl InProcessQueueNode for InProcessServices {
     ) -> OpenStreamResult<v1::SettleAnswers> {
         let serve = |frames| self.services.settle_stream(frames).boxed();
         self.open((caller, RpcPermission::Settle), frames, serve)
+    }
+
+    fn fetch(
+        &self,
+        caller: Role,
+        request: v1::FetchRequest,
+    ) -> BoxFuture<'_, Result<v1::FetchResponse, Status>> {
+        Box::pin(async move {
+            check_permission(caller, RpcPermission::Fetch)?;
+            let read = self
+                .services
+                .read_body_range(request, align_fetch_to_entries);
+            let result = self.shutdown.run_until_cancelled(read).await;
+            result.ok_or_else(|| Status::unavailable("the queue node is shutting down"))?
+        })
     }
 }
