@@ -7,8 +7,9 @@ pub use strict::{AUTHOR_ADDRESSES_MAX, AuthorAddresses, AuthorError};
 use crate::header::{Field, split_fields};
 use crate::{Domain, Mailbox};
 
-/// The field with which an edge node marks mail that an account sends on behalf of a foreign author.
-/// Its value is the From domain. Such mail is signed and routed for the domain of its Sender.
+/// The field with which an edge node marks mail that an account sends on behalf of a foreign
+/// author. Its value is the From domain. Such mail is signed and routed for the domain of its
+/// Sender.
 pub const ON_BEHALF_FIELD: &str = "X-Postroad-On-Behalf-Of";
 
 /// Start of the Unicode private-use range into which quoted special characters are mapped, so that

@@ -298,8 +298,8 @@ table! {
     /// End of content: DMARC fails, and the policy of the author's domain is `reject` (RFC 7489
     /// 10.3).
     dmarc_rejected = 550 (5, 7, 1) "rejected by the DMARC policy of the From domain",
-        "The message passes neither SPF nor DKIM for the From domain, that domain publishes the DMARC policy `reject`, and the RelayDomains of all recipients set `verification: Enforce`. The reply text includes the domain.",
-        "The sender must sign with a DKIM key of that domain, or send from an IP address in its SPF record. To accept such mail, set `inbound.verification: Report`: see [verification](../guides/verification.md).";
+        "The message passes neither SPF nor DKIM for the From domain, that domain publishes the DMARC policy `reject`, and the RelayDomains of all recipients set `verification: Enforce`. A message that fails DMARC also gets this reply, whatever the policy, if [forwarding](../guides/forwarding.md#forged-senders) would make it pass at the next hop. The reply text includes the domain.",
+        "The sender must sign with a DKIM key of that domain, or send from an IP address in its SPF record. To accept such mail where it is not forwarded, set `inbound.verification: Report`: see [verification](../guides/verification.md).";
     /// RCPT from a client whose address is on a DNS block list (RFC 3463 3.8).
     block_listed = 554 (5, 7, 1) "your IP address is on a DNS block list",
         "The client is not allowed to relay, and its address is on one of the EdgePool's `blockLists`. The reply to RCPT includes the name of the list.",
