@@ -26,6 +26,7 @@ use proto::v1::MessageFacts;
 use rpc::client::{AppendResult, QueueClient, message_id_for_key};
 use smtp::server::CommitRequest;
 use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use util::clock::unix_ms;
 
@@ -37,6 +38,7 @@ use crate::append_core::{
 };
 use crate::append_request::{self, RequiredExtensions, StoredOptions};
 use crate::buffer_budget::BufferBudget;
+use crate::chunk_allocator::ChunkAllocator;
 use crate::chunk_sizes::ChunkSizeTracker;
 use crate::header_repair::HeaderRepair;
 use crate::inspect::MessageInspection;
@@ -60,6 +62,7 @@ pub(crate) struct QueueAppender {
     /// How long each call to the queue is retried.
     pub queue_timeout: Duration,
     pub runs: StickyShardSelector,
+    pub chunk_allocator: ChunkAllocator,
 }
 
 /// The client that a message comes from.
@@ -104,6 +107,8 @@ pub(crate) struct IncomingMessage {
     /// Buffered content not yet sent to the queue.
     buffer: BytesMut,
     reservation: MemoryReservation,
+    /// Present while the message may allocate whole chunks ahead of its content.
+    preallocation: Option<OwnedSemaphorePermit>,
     chunk_started: Instant,
     chunk_sizes: ChunkSizeTracker,
     /// The chunk upload in progress. Only one runs at a time, because the queue stores chunks in
@@ -189,6 +194,7 @@ impl QueueAppender {
             outgoing,
             buffer,
             reservation: self.memory.empty_reservation(),
+            preallocation: None,
             chunk_started: Instant::now(),
             chunk_sizes: ChunkSizeTracker::new(stored_bytes_max),
             in_flight: None,
@@ -230,6 +236,8 @@ impl IncomingMessage {
                     self.reservation.grow(self.buffer.len() + part).await;
                 }
             }
+            let allocator = &self.appender.chunk_allocator;
+            allocator.reserve(&mut self.buffer, part, &mut self.preallocation);
             self.buffer.extend_from_slice(&content[..part]);
             content = &content[part..];
         }
@@ -376,6 +384,10 @@ impl IncomingMessage {
             return self.mark_failed(Reply::queue_unreachable(), "unreachable");
         };
         let data = std::mem::take(&mut self.buffer).freeze();
+        if data.len() < CHUNK_BYTES_MAX {
+            // The client is slow, memory is low, or the content has ended.
+            self.preallocation = None;
+        }
         self.chunk_sizes.record_chunk(data.len());
         let chunk = self.outgoing.chunk_request(placement, data);
         let (queue, timeout) = (self.appender.queue.clone(), self.appender.queue_timeout);
@@ -416,6 +428,7 @@ impl IncomingMessage {
             self.header = HeaderRepair::Passthrough;
         }
         self.buffer = BytesMut::new();
+        self.preallocation = None;
         self.reservation = self.appender.memory.empty_reservation();
     }
 

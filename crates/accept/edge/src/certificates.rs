@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::files::{CertificateFileMetadata, scan_directory};
 use self::pair::{CertificatePair, CertificateProblem};
+use crate::tls::TicketSecret;
 
 mod files;
 mod pair;
@@ -373,6 +374,14 @@ impl Certificates {
             &pair.alternative
         };
         Some(alternative.as_ref().unwrap_or(&pair.key).clone())
+    }
+
+    /// Returns the secret for the session tickets of a client with SNI `name`. A certificate
+    /// outside its validity period has none, so that clients see it in a full handshake.
+    pub(crate) fn ticket_secret(&self, name: Option<&str>) -> Option<TicketSecret> {
+        let set = self.current_set();
+        let pair = set.select_by_server_name(name)?;
+        pair.is_valid(unix_now()).then(|| pair.tickets.clone())
     }
 
     fn current_set(&self) -> Arc<CertificateSet> {

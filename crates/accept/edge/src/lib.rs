@@ -43,6 +43,7 @@ mod block_lists;
 mod buffer_budget;
 mod call_forward;
 mod certificates;
+mod chunk_allocator;
 mod chunk_sizes;
 mod client;
 mod config;
@@ -140,7 +141,7 @@ pub fn start(
     catalog: watch::Receiver<Option<Arc<Catalog>>>,
     shutdown: CancellationToken,
 ) -> Result<EdgeHandle, EdgeError> {
-    let tls = config.certificates.clone().map(tls::server_config);
+    let tls = config.certificates.clone().map(tls::TlsServer::new);
     let tls = tls.transpose().map_err(EdgeError::Tls)?;
     let needed = config.starttls == StartTlsPolicy::Required || !config.listen_tls.is_empty();
     if tls.is_none() && needed {
@@ -173,6 +174,7 @@ pub fn start(
         flush_delay: config.chunk_flush_delay,
         queue_timeout: rpc::client::APPEND_DEADLINE,
         runs: Default::default(),
+        chunk_allocator: Default::default(),
     };
     let clients = net::tls::TlsClientConfigs::new(config.tls_ca.as_deref())?;
     let call_forward = RecipientVerifier::new(

@@ -25,11 +25,12 @@ use crate::config::{Config, StartTlsPolicy};
 use crate::logins::PasswordChecker;
 use crate::milters::{self, MilterRunner};
 use crate::permit::SessionLimiter;
+use crate::tls::TlsServer;
 
 pub(crate) struct EdgeNodeState {
     pub config: Config,
     /// TLS config, present if certificates exist or may appear later.
-    pub tls: Option<Arc<rustls::ServerConfig>>,
+    pub tls: Option<Arc<TlsServer>>,
     pub appender: QueueAppender,
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
     pub session_limiter: Arc<SessionLimiter>,

@@ -12,7 +12,6 @@ use smtp::server::{Answer, Output, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep_until, timeout};
-use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use crate::acceptance::{MailClient, MailTransaction};
@@ -20,7 +19,7 @@ use crate::append::IncomingMessage;
 use crate::client::{PeerAddressOrigin, PeerInfo};
 use crate::node::EdgeNodeState;
 use crate::proxy;
-use crate::tls::{self, NegotiatedTls};
+use crate::tls::{self, NegotiatedTls, TlsSocket};
 
 mod decide;
 mod login;
@@ -32,7 +31,7 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A plaintext or TLS stream.
-type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+type Transport = Either<TcpStream, TlsSocket>;
 
 /// One SMTP session.
 pub(crate) struct SmtpSessionHandler {
@@ -72,7 +71,7 @@ impl SmtpSessionHandler {
     /// Creates a session on an implicit TLS connection.
     pub fn new_implicit_tls(
         node: Arc<EdgeNodeState>,
-        socket: Box<TlsStream<TcpStream>>,
+        socket: TlsSocket,
         tls: NegotiatedTls,
         peer: PeerInfo,
     ) -> SmtpSessionHandler {

@@ -11,6 +11,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use util::clock::format_seconds;
 
 use super::files::{CERTIFICATE_FILE, KEY_FILE, ROOT_CA_FILE};
+use crate::tls::TicketSecret;
 
 /// A certificate and its matching private key.
 #[derive(Debug)]
@@ -18,6 +19,7 @@ pub(super) struct CertificatePair {
     pub(super) key: Arc<CertifiedKey>,
     /// A second self-signed certificate for the same names, for clients that cannot use `key`.
     pub(super) alternative: Option<Arc<CertifiedKey>>,
+    pub(super) tickets: TicketSecret,
     /// DNS names of the certificate, lower case; a wildcard as `*.example.org`.
     pub(super) names: Vec<String>,
     /// Start of the validity period, in Unix seconds.
@@ -136,7 +138,8 @@ impl CertificatePair {
         key: &PrivateKey,
         dir: &Path,
     ) -> Result<CertificatePair, UnusableKey> {
-        let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
+        let pkcs8 = key.pkcs8();
+        let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(pkcs8.to_vec()));
         // Do not expose the library's error, since it concerns a private key.
         let key = aws_lc_rs::default_provider()
             .key_provider
@@ -148,6 +151,7 @@ impl CertificatePair {
         let own = &chain[0];
         Ok(CertificatePair {
             alternative: None,
+            tickets: TicketSecret::new(&own.der, pkcs8),
             names: own.names.clone(),
             not_before: own.not_before,
             not_after: own.not_after,

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use super::body::RequestBody;
@@ -22,7 +21,7 @@ use super::request::{close_after, respond};
 use super::state::HttpState;
 use crate::acceptance::MailClient;
 use crate::client::PeerInfo;
-use crate::tls::NegotiatedTls;
+use crate::tls::{NegotiatedTls, TlsSocket};
 
 /// How long a client has to read a response and send the header of its next request. Above the 60
 /// seconds for which proxies commonly keep an idle connection, so that they close it first.
@@ -52,7 +51,7 @@ struct ConnectionActivity {
 /// drains. A request in progress always gets its response.
 pub(crate) async fn serve_connection(
     state: &HttpState,
-    mut socket: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    mut socket: Either<TcpStream, TlsSocket>,
     tls: Option<NegotiatedTls>,
     peer: PeerInfo,
 ) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use edge::Certificates;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs;
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls::{DigitallySignedStruct, HandshakeKind, SignatureScheme, SupportedProtocolVersion};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
@@ -66,17 +66,24 @@ pub type TlsClient = SmtpTestClient<TlsStream<TcpStream>>;
 
 /// Performs a client handshake with `name` as SNI.
 pub async fn tls_handshake(socket: TcpStream, name: &str) -> TlsClient {
+    handshake_with(&connector(rustls::DEFAULT_VERSIONS), socket, name).await
+}
+
+/// Returns a TLS client with an empty session cache.
+fn connector(versions: &[&'static SupportedProtocolVersion]) -> TlsConnector {
     let config =
         rustls::ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(versions)
             .unwrap()
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
             .with_no_client_auth();
+    TlsConnector::from(Arc::new(config))
+}
+
+async fn handshake_with(connector: &TlsConnector, socket: TcpStream, name: &str) -> TlsClient {
     let name = ServerName::try_from(name.to_owned()).unwrap();
-    let handshake = TlsConnector::from(Arc::new(config))
-        .connect(name, socket)
-        .await;
+    let handshake = connector.connect(name, socket).await;
     SmtpTestClient(BufReader::new(handshake.unwrap()))
 }
 
@@ -231,6 +238,56 @@ async fn certificate_reload_affects_only_new_handshakes() {
         second
     );
     assert_eq!(world.store.messages().len(), 1);
+}
+
+/// Connects with implicit TLS, and returns whether the client resumed a session.
+async fn resumes(connector: &TlsConnector, address: SocketAddr) -> bool {
+    let socket = TcpStream::connect(address).await.unwrap();
+    let mut client = handshake_with(connector, socket, "mx.test").await;
+    // New tickets arrive before the greeting.
+    assert!(client.read_reply().await.starts_with("220 "));
+    client.0.get_ref().get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed)
+}
+
+#[tokio::test]
+async fn tls13_sessions_resume_on_every_edge_with_the_same_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || start_edge_with_certificates(dir.path(), Duration::from_secs(30));
+    write_certificate(dir.path(), "mx.test");
+    let ((_first, first), (_second, second)) = (start().await, start().await);
+
+    // A TLS 1.2 session never leaves the node, because its secret decrypts recorded traffic.
+    let old = connector(&[&rustls::version::TLS12]);
+    assert!(!resumes(&old, first).await);
+    assert!(resumes(&old, first).await);
+    assert!(!resumes(&old, second).await);
+
+    let client = connector(rustls::DEFAULT_VERSIONS);
+    assert!(!resumes(&client, first).await);
+    assert!(resumes(&client, second).await);
+    assert!(resumes(&client, first).await);
+
+    write_certificate(dir.path(), "mx.test");
+    let (_renewed, renewed) = start().await;
+    assert!(!resumes(&client, renewed).await);
+    assert!(resumes(&client, renewed).await);
+}
+
+#[tokio::test]
+async fn message_of_several_chunks_arrives_unchanged_over_tls() {
+    let dir = tempfile::tempdir().unwrap();
+    write_certificate(dir.path(), "mx.test");
+    let (world, address) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let body: String = (0..2500).map(|n| format!("{n:0900}\r\n")).collect();
+    let content = format!("Subject: x\r\n\r\n{body}");
+    let reply = connect_implicit_tls(address, "mx.test")
+        .await
+        .send_mail("a@client.example", &["b@else.example"], content.as_bytes())
+        .await;
+    assert!(reply.starts_with("250 "), "{reply}");
+    let (facts, stored) = world.store.messages().remove(0);
+    assert_eq!(facts.chunks, 3);
+    assert!(stored.ends_with(body.as_bytes()));
 }
 
 #[tokio::test]
