@@ -22,8 +22,10 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::ControllerContext;
+use crate::dkim_key::KeyObjectCache;
 use crate::error::Error;
 use crate::index;
+use crate::lookup::RelayClusterCache;
 use crate::names::PoolRole;
 use crate::watch_mapping::{
     self, ClusterNamespaceAndName, relevant_to_domains, same_cluster_mapper, same_cluster_mapper_by,
@@ -153,12 +155,21 @@ pub async fn run(
         cluster_key,
         relevant_to_domains,
     );
+    let key_cache = context.cache::<KeyObjectCache>();
+    let cluster_cache = context.cache::<RelayClusterCache>();
     let keys = keys
-        .owns(watches.api::<DkimKey>(), watches.watch_all_config())
+        .watches(
+            watches.api::<DkimKey>(),
+            watches.watch_all_config(),
+            move |key: DkimKey| key_cache.record_key_event(&key),
+        )
         .watches(
             watches.api::<RelayCluster>(),
             watches.watch_all_config(),
-            on_cluster_change,
+            move |cluster: RelayCluster| {
+                cluster_cache.invalidate(&cluster);
+                on_cluster_change(cluster)
+            },
         );
     let controller_id = ssa::ControllerId::Domain;
     let keys = run_controller(controller_id, keys, &context, &stop, |object, context| {

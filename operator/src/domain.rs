@@ -28,9 +28,9 @@ use crate::{dkim_key, lookup, namespace_and_name};
 
 /// Requeue interval while waiting for another controller or a user.
 const WAITING_REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum periodic reconciles per second across all domains. Each one reads about six objects and
-/// two DNS records. The controller schedules in no particular order, so without this limit a
-/// thousand domains with unpublished records could starve others.
+/// Maximum periodic reconciles per second across all domains. Each one reads about two DNS
+/// records. The controller schedules in no particular order, so without this limit a thousand
+/// domains with unpublished records could starve others.
 const RECONCILES_PER_SECOND: u32 = 10;
 /// Requeue interval when there is nothing to do.
 const IDLE_REQUEUE_INTERVAL: Duration = Duration::from_secs(600);
@@ -73,8 +73,10 @@ pub async fn reconcile(
         ));
     };
     let (cluster_namespace, cluster) = cluster_namespace_and_name(&domain);
-    let Some(cluster) =
-        lookup::get_relay_cluster(&context.client, &cluster_namespace, &cluster).await?
+    let cache = context.cache::<lookup::RelayClusterCache>();
+    let Some(cluster) = cache
+        .read(&context.client, &cluster_namespace, &cluster)
+        .await?
     else {
         report_missing_cluster(&context, &domain, (&cluster_namespace, &cluster)).await?;
         return Ok(Action::requeue(WAITING_REQUEUE_INTERVAL));

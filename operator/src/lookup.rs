@@ -3,12 +3,21 @@
 //! The client puts names into the URL without escaping them. A name like `../../other/secrets/key`
 //! or `?watch=true` would make the operator send another request with its own rights.
 
-use kube::Client;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
 use kube::api::Api;
+use kube::{Client, ResourceExt};
+use parking_lot::Mutex;
 use resource::RelayCluster;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
 /// The longest name of a Kubernetes object, in bytes.
 const NAME_BYTES_MAX: usize = 253;
+/// How long a RelayCluster is cached. A watch that reconnects may not report a deletion.
+const CLUSTER_CACHE_TTL: Duration = Duration::from_secs(30);
 
 fn is_valid_name(text: &str) -> bool {
     let letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -41,6 +50,43 @@ pub async fn get_relay_cluster(
     }
     let clusters: Api<RelayCluster> = Api::namespaced(client.clone(), namespace);
     clusters.get_opt(name).await
+}
+
+/// Shares one read of a RelayCluster between the reconciles of its domains.
+#[derive(Default)]
+pub struct RelayClusterCache(Mutex<HashMap<(String, String), CachedCluster>>);
+
+/// The time of a read and its result, for which concurrent readers wait.
+type CachedCluster = (Instant, Arc<OnceCell<Option<Arc<RelayCluster>>>>);
+
+impl RelayClusterCache {
+    /// Like [`get_relay_cluster`], but reuses a recent result.
+    pub async fn read(
+        &self,
+        client: &Client,
+        namespace: &str,
+        name: &str,
+    ) -> kube::Result<Option<Arc<RelayCluster>>> {
+        let cell = {
+            let mut entries = self.0.lock();
+            entries.retain(|_, (read_at, _)| read_at.elapsed() < CLUSTER_CACHE_TTL);
+            let entry = entries.entry((namespace.to_owned(), name.to_owned()));
+            let (_, cell) = entry.or_insert_with(|| (Instant::now(), Arc::default()));
+            cell.clone()
+        };
+        let read = || async {
+            let found = get_relay_cluster(client, namespace, name).await;
+            found.map(|found| found.map(Arc::new))
+        };
+        cell.get_or_try_init(read).await.cloned()
+    }
+
+    /// Drops a cluster that has changed. The watch that triggers the readers calls this first, so
+    /// no reconcile sees an older cluster than the one that triggered it.
+    pub fn invalidate(&self, cluster: &RelayCluster) {
+        let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+        self.0.lock().remove(&key);
+    }
 }
 
 #[cfg(test)]

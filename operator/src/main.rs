@@ -58,6 +58,8 @@ mod deletion;
 mod describe;
 mod dkim_key;
 mod domain;
+#[cfg(test)]
+mod domain_tests;
 mod error;
 mod fail_point;
 mod gitops;

@@ -93,6 +93,21 @@ pub async fn apply_status<K>(
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
 {
+    apply_status_and_get_version(api, controller, name, status)
+        .await
+        .map(drop)
+}
+
+/// Like [`apply_status`], and returns the new `resourceVersion` unless the object is gone.
+pub async fn apply_status_and_get_version<K>(
+    api: &Api<K>,
+    controller: ControllerId,
+    name: &str,
+    status: &Value,
+) -> kube::Result<Option<String>>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
+{
     let object = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -101,8 +116,8 @@ where
     });
     let (params, patch) = (controller.apply_patch_params(), Patch::Apply(&object));
     match api.patch_status(name, &params, &patch).await {
-        Ok(_) => Ok(()),
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        Ok(stored) => Ok(stored.meta().resource_version.clone()),
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -209,6 +209,7 @@ pub fn test_context(client: Client) -> ControllerContext {
         has_sinks: true,
         pools: reflector::store().0,
         secrets: Arc::default(),
+        synced: Arc::default(),
     };
     let recorder = Recorder::new(client.clone(), reporter);
     ControllerContext::new(

@@ -39,7 +39,7 @@ use resource::{
 };
 use tokio::time::Instant;
 
-use crate::conditions::Reason;
+use crate::conditions::{Reason, is_true};
 use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::index::ResourceIndex;
@@ -67,6 +67,8 @@ use compile::{
     AcceptedDomains, CompileInput, CompiledConfig, EncryptedDkimKey, KeyEncryptionOutcome,
     NamespaceLabels,
 };
+#[cfg(test)]
+pub use logins::tests::test_context;
 use logins::{SecretReadContext, SecretReferences};
 use push::{ConfigPushOutcome, StoredConfig};
 use quota::OverQuotaNamespaces;
@@ -110,6 +112,9 @@ pub async fn reconcile(
         return Ok(Action::requeue(RESYNC_INTERVAL));
     }
     context.index.wait_until_synced().await;
+    // Make this request before reading the index, which meanwhile receives the statuses that the
+    // previous run wrote. They would otherwise be written again.
+    let queue = find_queue_identity(&context, &cluster).await?;
     let domains = cluster_domains(&context.index, namespace, name);
     let keys = dkim_keys_of_domains(&context.index, &domains);
     let accounts = cluster_accounts(&context.index, namespace, name);
@@ -124,7 +129,6 @@ pub async fn reconcile(
     let of_sinks = sinks.iter().filter_map(|sink| sink.namespace());
     let namespaces = of_domains.chain(of_accounts).chain(of_sinks).collect();
     let labels = namespace_labels(&context, &cluster, namespaces).await?;
-    let queue = find_queue_identity(&context, &cluster).await?;
     let sealing_key = seal::load_sealing_key(&context, namespace, name).await?;
     // Evaluate domains first, so that no Secret of a rejected domain is read.
     let domain_results =
@@ -190,7 +194,8 @@ pub async fn reconcile(
         Ok(compiled) => compiled,
         Err(errors) => {
             let fault = Err((Reason::Invalid, errors.to_string()));
-            status::write_cluster_status(&context, &cluster, cluster_id.as_deref(), fault).await?;
+            status::write_cluster_status(&context, &cluster, cluster_id.as_deref(), fault, true)
+                .await?;
             return Ok(Action::requeue(RESYNC_INTERVAL));
         }
     };
@@ -230,17 +235,26 @@ pub async fn reconcile(
         written.get(&key).cloned()
     };
     match pushed {
-        Ok(pushed) => {
+        Ok(mut pushed) => {
             let changed = pushed.stored.changed_at;
+            let is_running = cluster
+                .status
+                .as_ref()
+                .is_some_and(|status| is_true(&status.conditions, "Programmed"));
+            let summary_delay = pushed.stored.summary_delay().filter(|_| is_running);
             let nodes_pending = status_writer
-                .write_after_successful_push(&pushed, cluster_id.as_deref())
+                .write_after_successful_push(
+                    &pushed,
+                    cluster_id.as_deref(),
+                    summary_delay.is_none(),
+                )
                 .await?;
             let mut known = pushes.stored.lock();
             known.insert(key, pushed.stored);
             Ok(Action::requeue(if nodes_pending {
                 ack_poll_interval(changed.elapsed())
             } else {
-                RESYNC_INTERVAL
+                summary_delay.unwrap_or(RESYNC_INTERVAL)
             }))
         }
         Err(error) => {
@@ -448,11 +462,13 @@ async fn push_config(
     over_quota: &OverQuotaNamespaces,
 ) -> Result<ConfigPushOutcome, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
-    let Some(ca) = pki::find_ca(&context.client, namespace, name).await? else {
+    let secret = names::ca_secret_name(name);
+    let Some(secret) = secrets::read_cluster_secret(context, namespace, &secret).await? else {
         return Err(Error::DependencyPending(format!(
             "waiting for the CA of RelayCluster {name} to be created"
         )));
     };
+    let ca = pki::decode_ca_state(&secret)?.signing_key_and_certs();
     let address = names::queue_service_address(&queue.name, namespace);
     let client = context.queue_client(namespace, name, &address, &ca)?;
     let key = names::trust_domain(namespace, name);

@@ -1,6 +1,7 @@
 //! Writes changed config documents to the queue under the writer name `operator`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
@@ -18,6 +19,14 @@ use crate::error::Error;
 /// The name under which the operator writes config documents to the queue. It keeps them separate
 /// from the documents of `postroad apply`.
 const CONFIG_WRITER_NAME: &str = "operator";
+/// Pauses between checks whether the nodes have acknowledged a write, in milliseconds. Nodes
+/// usually do so within this time, and each resource's status is then written once, not twice.
+const ACK_WAIT_PAUSES_MS: [u64; 5] = [10, 20, 40, 80, 100];
+/// How long the config must be unchanged before the summary is written. Each write of the cluster's
+/// status triggers reconciles that make about a dozen requests, so a burst of changes shares one.
+const SUMMARY_QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// Maximum delay of the summary while the config keeps changing.
+const SUMMARY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Metadata of a config document stored in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +50,8 @@ pub struct StoredConfig {
     pub alias_tables: StoredAliasTables,
     /// The time of the last write.
     pub changed_at: Instant,
+    /// Since when the summary has been delayed.
+    summary_delayed_since: Option<Instant>,
 }
 
 /// Maps a document key to a node that is too old for that document.
@@ -67,6 +78,18 @@ impl StoredConfig {
             .map(|stored_document| stored_document.revision)
     }
 
+    /// Returns how long to delay the summary, or `None` if it is due. The summary is the pools'
+    /// statuses and the cluster's revision and node counts.
+    pub fn summary_delay(&mut self) -> Option<Duration> {
+        let delay = SUMMARY_QUIET_PERIOD.saturating_sub(self.changed_at.elapsed());
+        let since = *self.summary_delayed_since.get_or_insert_with(Instant::now);
+        if delay.is_zero() || since.elapsed() >= SUMMARY_DELAY_MAX {
+            self.summary_delayed_since = None;
+            return None;
+        }
+        Some(delay)
+    }
+
     fn from_view(view: &ConfigView) -> StoredConfig {
         let own = view
             .documents
@@ -86,6 +109,7 @@ impl StoredConfig {
             retired: RetiredDomains::default(),
             alias_tables: StoredAliasTables::default(),
             changed_at: Instant::now(),
+            summary_delayed_since: None,
         }
     }
 
@@ -281,7 +305,21 @@ pub async fn push(
         "wrote the configuration to the queue"
     );
     stored.record_write(&change, revision);
-    let nodes = client.writers_and_nodes().await.map_err(call)?.nodes;
+    // Do not wait for nodes that were already behind: a stuck one would delay every write.
+    let up_to_date = view
+        .nodes
+        .iter()
+        .filter(|node| node.acknowledged >= view.revision);
+    let awaited: BTreeSet<&str> = up_to_date.map(|node| node.name.as_str()).collect();
+    let mut nodes = Vec::new();
+    for pause in ACK_WAIT_PAUSES_MS {
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+        nodes = client.writers_and_nodes().await.map_err(call)?.nodes;
+        let mut behind = nodes.iter().filter(|node| node.acknowledged < revision);
+        if !behind.any(|node| awaited.contains(node.name.as_str())) {
+            break;
+        }
+    }
     Ok(ConfigPushOutcome {
         stored,
         revision,
@@ -300,6 +338,19 @@ mod tests {
     use super::*;
     use resource::DocumentKey;
 
+    #[test]
+    fn summary_waits_for_a_pause_in_changes_but_not_forever() {
+        let mut stored = StoredConfig::from_view(&ConfigView::default());
+        // A time in the future stands for a config that keeps changing.
+        stored.changed_at += Duration::from_secs(3600);
+        assert_eq!(stored.summary_delay(), Some(SUMMARY_QUIET_PERIOD));
+        stored.summary_delayed_since = Some(Instant::now() - SUMMARY_DELAY_MAX);
+        assert_eq!(stored.summary_delay(), None);
+        assert_eq!(stored.summary_delay(), Some(SUMMARY_QUIET_PERIOD));
+        stored.changed_at = Instant::now() - SUMMARY_QUIET_PERIOD;
+        assert_eq!(stored.summary_delay(), None);
+    }
+
     fn sample_document(name: &str, generation: u64, body: &'static [u8]) -> Document {
         Document {
             key: DocumentKey::new(DocumentKind::RelayDomain, "a", name),
@@ -317,6 +368,7 @@ mod tests {
             retired: RetiredDomains::default(),
             alias_tables: StoredAliasTables::default(),
             changed_at: Instant::now(),
+            summary_delayed_since: None,
         };
         let first = [sample_document("x", 1, b"x"), sample_document("y", 1, b"y")];
         let (none, within) = (BTreeSet::new(), OverQuotaNamespaces::default());

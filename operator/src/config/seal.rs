@@ -10,6 +10,7 @@ use resource::DkimKey;
 use resource::dkim::PublicKey;
 use resource::seal::{SealContext, SealedSecret, SealingKey, SealingKeys};
 
+use super::secrets::read_cluster_secret;
 use crate::context::ControllerContext;
 use crate::dkim_key::private_key_from_secret;
 use crate::error::Error;
@@ -26,10 +27,8 @@ pub async fn load_sealing_key(
     namespace: &str,
     cluster: &str,
 ) -> Result<Option<SealingKey>, Error> {
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
-    let found = secrets
-        .get_opt(&names::sealing_key_secret_name(cluster))
-        .await?;
+    let name = names::sealing_key_secret_name(cluster);
+    let found = read_cluster_secret(context, namespace, &name).await?;
     let data = found.and_then(|secret| secret.data).unwrap_or_default();
     let found = data.iter().filter_map(|(id, bytes)| {
         let key = keys::parse_sealing_key(&bytes.0)?;

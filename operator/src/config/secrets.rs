@@ -150,6 +150,36 @@ pub async fn read_cached<T: Clone + Send + 'static, E: Display + Send + 'static>
     }
 }
 
+/// The Secrets with each cluster's CA and sealing key, by namespace and name.
+#[derive(Default)]
+struct ClusterSecretCache(Mutex<HashMap<(String, String), Secret>>);
+
+/// Returns one of a cluster's own Secrets, and reads it again only if it has changed or is missing.
+pub async fn read_cluster_secret(
+    context: &ControllerContext,
+    namespace: &str,
+    name: &str,
+) -> kube::Result<Option<Secret>> {
+    let place = (namespace.to_owned(), name.to_owned());
+    let cache = context.cache::<ClusterSecretCache>();
+    let previous = cache.0.lock().remove(&place);
+    let read = previous.as_ref().and_then(ResourceExt::resource_version);
+    // This call starts tracking the Secret, so it must come before the first read.
+    let is_current = context
+        .index
+        .secrets
+        .is_current(place.clone(), read.as_deref());
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
+    let found = match previous {
+        Some(previous) if is_current => Some(previous),
+        _ => lookup::get(&secrets, name).await?,
+    };
+    if let Some(found) = &found {
+        cache.0.lock().insert(place, found.clone());
+    }
+    Ok(found)
+}
+
 /// An unusable text value in a Secret. Each variant holds the value's key. The message is worded to
 /// follow the Secret's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -400,12 +400,14 @@ pub async fn write_key_status(
     Ok(nodes_pending)
 }
 
-/// Writes the rollout status of the cluster's config.
+/// Writes the rollout status of the cluster's config. Without `with_summary`, a new revision or
+/// node count alone is not written.
 pub async fn write_cluster_status(
     context: &ControllerContext,
     cluster: &RelayCluster,
     cluster_id: Option<&str>,
     synced: Result<(u64, RolloutProgress, usize, usize), (Reason, String)>,
+    with_summary: bool,
 ) -> Result<(), Error> {
     let before = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
@@ -449,6 +451,10 @@ pub async fn write_cluster_status(
         "configRevision": before.config_revision,
         "nodes": before.nodes,
     });
+    let is_unchanged = |field: &str| current[field] == status[field];
+    if !with_summary && is_unchanged("conditions") && is_unchanged("clusterID") {
+        return Ok(());
+    }
     write_if_changed(context, cluster, current, status).await
 }
 

@@ -51,19 +51,20 @@ fn missing_sealing_key_message(cluster: &str) -> String {
     )
 }
 
-/// Returns the ready pods of a role that use this queue, with the pool of each.
+/// Returns the ready edge pods and the ready delivery pods that use this queue.
 async fn list_ready_pods(
     context: &ControllerContext,
     cluster: &RelayCluster,
-    component: PoolRole,
     queue: &str,
-) -> Result<PoolByPod, Error> {
+) -> Result<[PoolByPod; 2], Error> {
+    const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
     let (namespace, name) = namespace_and_name(cluster)?;
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
+    let components = [PoolRole::Edge, PoolRole::Delivery].map(|role| role.as_str());
     let selected = format!(
-        "{}={name},app.kubernetes.io/component={}",
+        "{}={name},{COMPONENT_LABEL} in ({})",
         names::CLUSTER_LABEL,
-        component.as_str()
+        components.join(",")
     );
     let pods = pods
         .list(&ListParams::default().labels(&selected))
@@ -76,13 +77,14 @@ async fn list_ready_pods(
     let ready = pods.iter().filter(|pod| {
         is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && uses_queue(pod)
     });
-    let pool = |pod: &Pod| {
-        pod.labels()
-            .get(names::POOL_LABEL)
-            .cloned()
-            .unwrap_or_default()
-    };
-    Ok(ready.map(|pod| (pod.name_any(), pool(pod))).collect())
+    let label = |pod: &Pod, name: &str| pod.labels().get(name).cloned().unwrap_or_default();
+    Ok(components.map(|component| {
+        ready
+            .clone()
+            .filter(|pod| label(pod, COMPONENT_LABEL) == component)
+            .map(|pod| (pod.name_any(), label(pod, names::POOL_LABEL)))
+            .collect()
+    }))
 }
 
 /// Runs status writes concurrently and returns whether to reconcile again soon.
@@ -163,16 +165,15 @@ pub struct StatusWriter<'a> {
 
 impl StatusWriter<'_> {
     /// Writes all statuses after a successful push. Returns whether any nodes are pending.
+    /// Without `with_summary`, the pools' statuses and the cluster's revision are left as they are.
     pub async fn write_after_successful_push(
         &self,
         pushed: &ConfigPushOutcome,
         cluster_id: Option<&str>,
+        with_summary: bool,
     ) -> Result<bool, Error> {
-        let ready = |component| {
-            list_ready_pods(self.context, self.cluster, component, self.queue_pool_name)
-        };
-        let edge = ready(PoolRole::Edge).await?;
-        let delivery = ready(PoolRole::Delivery).await?;
+        let [edge, delivery] =
+            list_ready_pods(self.context, self.cluster, self.queue_pool_name).await?;
         let names = |pods: &PoolByPod| pods.keys().cloned().collect();
         let nodes = ReadyNodeAcks::new(names(&edge), names(&delivery), pushed.nodes.clone());
         let rollout_of = |key: &str, audience: DocumentAudience| -> status::RolloutResult {
@@ -212,6 +213,7 @@ impl StatusWriter<'_> {
         // Skip the pools' statuses while a recent config change is still reaching the nodes. That
         // usually takes milliseconds and does not change their status.
         if let Some(revision) = pushed.stored.document_revision(&key)
+            && with_summary
             && (!nodes_pending
                 || pushed.stored.changed_at.elapsed() > ACK_POLL_INTERVALS_BY_AGE[0].0)
         {
@@ -245,7 +247,8 @@ impl StatusWriter<'_> {
             let with = nodes.count_at_revision(pushed.revision);
             Ok((pushed.revision, progress, with, nodes.ready_node_count()))
         };
-        status::write_cluster_status(self.context, self.cluster, cluster_id, synced).await?;
+        status::write_cluster_status(self.context, self.cluster, cluster_id, synced, with_summary)
+            .await?;
         Ok(nodes_pending || self.compiled.lacks_sealing_key)
     }
 
@@ -408,7 +411,7 @@ impl StatusWriter<'_> {
             .await;
         self.write_event_sink_statuses(rollout_of).await;
         let fault = Err((Reason::QueueUnreachable, text.to_owned()));
-        status::write_cluster_status(self.context, self.cluster, cluster_id, fault).await
+        status::write_cluster_status(self.context, self.cluster, cluster_id, fault, true).await
     }
 }
 

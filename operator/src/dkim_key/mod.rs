@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! provision.rs  creates private keys, their Secrets and DkimKeys
+//! objects.rs    reads and caches the DkimKeys and Secrets of a domain
 //! verify.rs     checks a record at the domain's name servers
 //! observe.rs    collects the current state of a domain's keys
 //! publish.rs    builds the DNS records shown to users
@@ -18,21 +19,24 @@ use jiff::Timestamp;
 use kube::ResourceExt;
 use resource::{DkimMode, KeySource, RelayCluster, RelayDomain};
 
-use crate::conditions::is_true;
+use crate::conditions::{find, is_true};
 use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::names;
 use crate::namespace_and_name;
 
+mod objects;
 mod observe;
 mod provision;
 mod publish;
 mod status;
 mod verify;
 
+pub use objects::KeyObjectCache;
 pub use provision::private_key_from_secret;
 
-use key_lifecycle::DesiredKeys;
+use key_lifecycle::{DesiredKeys, KeyTransition};
+use objects::KeyObjects;
 use observe::ObservedDkimKeys;
 use provision::KeyOwningDomain;
 
@@ -51,12 +55,13 @@ pub async fn reconcile_keys(
     cluster: &RelayCluster,
 ) -> Result<Duration, Error> {
     let (namespace, name) = namespace_and_name(domain)?;
-    let accepted = domain
-        .status
-        .as_ref()
-        .is_some_and(|status| is_true(&status.conditions, "Accepted"));
-    if !accepted {
-        status::write_not_accepted(context, domain).await?;
+    let conditions = domain.status.as_ref().map(|status| &status.conditions[..]);
+    let conditions = conditions.unwrap_or_default();
+    if !is_true(conditions, "Accepted") {
+        // A new domain has no verdict yet. Writing the verdict triggers another reconcile.
+        if find(conditions, "Accepted").is_some() {
+            status::write_not_accepted(context, domain).await?;
+        }
         return Ok(IDLE_REQUEUE_INTERVAL);
     }
     let key_owner = KeyOwningDomain {
@@ -65,23 +70,48 @@ pub async fn reconcile_keys(
         name,
         deletion_policy: cluster.spec.deletion_policy,
     };
+    let cache = context.cache::<KeyObjectCache>();
+    // The same status would be written again. The watch event of the last write is on its way and
+    // triggers another reconcile.
+    if cache.is_domain_stale(&key_owner) {
+        return Ok(WAITING_REQUEUE_INTERVAL);
+    }
     let desired = desired_keys(domain, context.test_clock);
     let now = Timestamp::now();
+    let mut objects = KeyObjects::load(context, &key_owner).await?;
     let mut observed =
-        observe::observe_domain_keys(context, &key_owner, cluster, &desired, now).await?;
-    if create_missing_keys(context, &key_owner, &desired, &mut observed, now).await? {
+        observe::observe_domain_keys(context, &key_owner, &objects, cluster, &desired, now).await?;
+    if create_missing_keys(
+        context,
+        &key_owner,
+        &desired,
+        &mut objects,
+        &mut observed,
+        now,
+    )
+    .await?
+    {
         let problems = observed.problems;
         observed =
-            observe::observe_domain_keys(context, &key_owner, cluster, &desired, now).await?;
+            observe::observe_domain_keys(context, &key_owner, &objects, cluster, &desired, now)
+                .await?;
         observed.problems.extend(problems);
     }
     let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
     let next = key_lifecycle::next_key_states(&desired, &keys, now);
+    let mut any_transition = false;
     for (one, next) in observed.keys.iter_mut().zip(next) {
+        any_transition |= next != KeyTransition::State(one.key.state);
         status::apply_transition(context, &key_owner, one, next, now).await?;
     }
     observed.keys.retain(|one| !one.deleted);
-    status::write_domain_status(context, domain, cluster, &desired, &observed, now).await?;
+    let version =
+        status::write_domain_status(context, domain, cluster, &desired, &observed, now).await?;
+    // A transition changes or deletes a Secret, so the next reconcile must read it again.
+    if !any_transition {
+        let written = observed.keys.iter().map(|one| &one.object);
+        cache.store(&key_owner, written, objects.secrets, version.as_deref());
+    }
     let check_intervals = observed
         .keys
         .iter()
@@ -114,28 +144,31 @@ fn desired_keys(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
     }
 }
 
-/// Generates, adopts and imports missing keys. Returns whether anything changed.
+/// Generates, adopts and imports missing keys, and updates `objects`. Returns whether anything
+/// changed.
 async fn create_missing_keys(
     context: &ControllerContext,
     key_owner: &KeyOwningDomain<'_>,
     desired: &DesiredKeys<'_>,
+    objects: &mut KeyObjects,
     observed: &mut ObservedDkimKeys,
     now: Timestamp,
 ) -> Result<bool, Error> {
     let Some(dkim) = desired.dkim else {
         return Ok(false);
     };
-    let objects: Vec<resource::DkimKey> =
+    let existing: Vec<resource::DkimKey> =
         observed.keys.iter().map(|one| one.object.clone()).collect();
     if dkim.mode == DkimMode::Managed
-        && provision::adopt_orphaned_secrets(context, key_owner, &objects).await?
+        && provision::adopt_orphaned_secrets(context, key_owner, &existing, objects).await?
     {
+        *objects = KeyObjects::list(context, key_owner).await?;
         return Ok(true);
     }
     let mut changed = false;
     if dkim.mode == DkimMode::Imported {
         for wanted in &dkim.keys {
-            let there = objects
+            let there = existing
                 .iter()
                 .find(|key| key.spec.selector == wanted.selector);
             match there.map(|key| (key.spec.source, key.spec.secret_name == wanted.secret_name)) {
@@ -179,6 +212,10 @@ async fn create_missing_keys(
             }
         }
     }
+    if changed {
+        *objects = KeyObjects::list(context, key_owner).await?;
+    }
+    let mut generated = Vec::new();
     let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
     for algorithm in key_lifecycle::algorithms_to_generate(desired, &keys, now) {
         let day = now.strftime("%Y%m%d").to_string();
@@ -191,11 +228,23 @@ async fn create_missing_keys(
             dkim.selector_prefix.clone()
         };
         let selector = resource::dkim::selector(&prefix, &day, algorithm, taken);
-        let made = provision::create_key(context, key_owner, algorithm, &selector).await?;
-        changed |= made.is_ok();
-        observed
-            .problems
-            .extend(made.err().map(|conflict| conflict.to_string()));
+        match provision::create_key(context, key_owner, objects, algorithm, &selector).await? {
+            Ok(()) => generated.push(format!("{selector} ({algorithm:?})")),
+            Err(conflict) => observed.problems.push(conflict.to_string()),
+        }
     }
-    Ok(changed)
+    // One event names all keys. Events with the same reason are merged, and only the first one's
+    // text is kept.
+    let text = match generated.as_slice() {
+        [] => return Ok(changed),
+        [key] => format!("generated DKIM key {key}; publish its DNS record"),
+        all => format!(
+            "generated DKIM keys {}; publish their DNS records",
+            all.join(" and ")
+        ),
+    };
+    context
+        .publish_normal_event(key_owner.domain, "KeyMade", text)
+        .await;
+    Ok(true)
 }

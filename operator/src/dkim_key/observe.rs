@@ -4,13 +4,13 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
-use kube::api::{Api, ListParams};
-use kube::runtime::reflector::Store;
+use kube::api::Api;
 use resource::dkim::{PublicKey, dns_record_name};
 use resource::{
     ConditionStatus, DkimKey, DkimKeyStatus, DnsState, KeyCheck, KeyPhase, KeySource, RelayCluster,
 };
 
+use super::objects::{KeyObjects, KeySecret};
 use super::provision::{self, KeyOwningDomain, KeySecretError};
 use super::verify::{self, DkimRecordCheckResult, RecordCheckCache};
 use crate::conditions::{find, is_true};
@@ -32,7 +32,7 @@ pub struct ObservedDkimKeys {
 pub struct ObservedDkimKey {
     /// The DkimKey resource.
     pub object: DkimKey,
-    /// The key's Secret, if it exists.
+    /// The metadata of the key's Secret, if it exists.
     pub secret: Option<Secret>,
     /// The public key, or why the Secret is unusable.
     pub public: Result<PublicKey, KeySecretError>,
@@ -49,13 +49,14 @@ pub struct ObservedDkimKey {
 pub async fn observe_domain_keys(
     context: &ControllerContext,
     key_owner: &KeyOwningDomain<'_>,
+    objects: &KeyObjects,
     cluster: &RelayCluster,
     desired: &DesiredKeys<'_>,
     now: Timestamp,
 ) -> Result<ObservedDkimKeys, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let mut keys = Vec::new();
-    for object in list_dkim_keys(context, key_owner).await? {
+    for object in objects.keys.values() {
         // Skip keys that are being deleted or whose spec names another domain. The label used for
         // listing does not prove ownership.
         if object.metadata.deletion_timestamp.is_some()
@@ -64,8 +65,12 @@ pub async fn observe_domain_keys(
         {
             continue;
         }
-        let secret = lookup::get(&secrets, &object.spec.secret_name).await?;
-        keys.push(observe_key(object, secret));
+        let name = &object.spec.secret_name;
+        let secret = match objects.secrets.get(name) {
+            Some(listed) => Some(listed.clone()),
+            None => lookup::get(&secrets, name).await?.map(KeySecret::from),
+        };
+        keys.push(observe_key(object.clone(), secret));
     }
     // Sort oldest first, so that the status has a stable order.
     keys.sort_by(|a, b| (a.key.created, &a.key.selector).cmp(&(b.key.created, &b.key.selector)));
@@ -86,44 +91,6 @@ pub async fn observe_domain_keys(
     })
 }
 
-/// Returns the DkimKeys that may belong to the domain. Listing by label includes newly created
-/// keys. Keys that lost the label are fetched by name.
-async fn list_dkim_keys(
-    context: &ControllerContext,
-    key_owner: &KeyOwningDomain<'_>,
-) -> Result<Vec<DkimKey>, Error> {
-    let api: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
-    let selected =
-        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN_LABEL, key_owner.name));
-    let mut found = api.list(&selected).await?.items;
-    context.index.wait_until_synced().await;
-    for name in unlabelled_key_names(
-        &context.index.keys,
-        key_owner.namespace,
-        key_owner.name,
-        &found,
-    ) {
-        found.extend(api.get_opt(&name).await?);
-    }
-    Ok(found)
-}
-
-/// Returns the names of a domain's DkimKeys that a list by label missed. Users can remove the
-/// label. A missed key would be treated as deleted, and its private key would be deleted too.
-fn unlabelled_key_names(
-    known: &Store<DkimKey>,
-    namespace: &str,
-    domain: &str,
-    listed: &[DkimKey],
-) -> Vec<String> {
-    let of_domain = known.state_filter(|key| {
-        key.metadata.namespace.as_deref() == Some(namespace) && key.spec.domain_ref.name == domain
-    });
-    let mut names: Vec<String> = of_domain.iter().map(|key| key.name_any()).collect();
-    names.retain(|name| listed.iter().all(|key| key.name_any() != *name));
-    names
-}
-
 /// Returns the public key of a user-provided key, or why its Secret is unusable.
 pub async fn imported_public_key(
     context: &ControllerContext,
@@ -137,11 +104,11 @@ pub async fn imported_public_key(
     })
 }
 
-fn observe_key(object: DkimKey, secret: Option<Secret>) -> ObservedDkimKey {
+fn observe_key(object: DkimKey, secret: Option<KeySecret>) -> ObservedDkimKey {
     let status = object.status.clone().unwrap_or_default();
-    let public = match &secret {
-        Some(secret) => provision::public_key_from_secret(secret),
-        None => Err(KeySecretError::NotFound),
+    let (secret, public) = match secret {
+        Some(secret) => (Some(secret.object), secret.public),
+        None => (None, Err(KeySecretError::NotFound)),
     };
     // A Secret whose algorithm has changed holds a different key.
     let public = public.and_then(|public| {
@@ -292,18 +259,17 @@ async fn check_dns_record_cached(
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;
-    use kube::runtime::reflector;
-    use kube::runtime::watcher::Event;
     use resource::{DkimAlgorithm, DkimKeySpec};
 
     use super::*;
 
-    fn secret(private: &keys::PrivateKey) -> Secret {
+    fn secret(private: &keys::PrivateKey) -> KeySecret {
         let bytes = ByteString(private.to_pem().into_bytes());
         Secret {
             data: Some([(names::PRIVATE_KEY_SECRET_ENTRY.to_owned(), bytes)].into()),
             ..Secret::default()
         }
+        .into()
     }
 
     fn object(phase: KeyPhase, record: &str) -> DkimKey {
@@ -319,33 +285,6 @@ mod tests {
         }))
         .expect("a good status");
         object
-    }
-
-    /// A DkimKey that lost its label must still be found. Otherwise it would be treated as deleted,
-    /// and its private key would be deleted too.
-    #[test]
-    fn key_without_label_is_still_observed() {
-        let (store, mut writer) = reflector::store::<DkimKey>();
-        let key = |namespace: &str, name: &str, domain: &str| {
-            let mut key = object(KeyPhase::Active, "");
-            key.metadata.namespace = Some(namespace.into());
-            key.metadata.name = Some(name.into());
-            key.spec.domain_ref.name = domain.into();
-            key
-        };
-        let labelled = key("a", "shop-s", "shop");
-        for key in [
-            labelled.clone(),
-            key("a", "shop-t", "shop"),
-            key("a", "other-s", "other"),
-            key("b", "shop-u", "shop"),
-        ] {
-            writer.apply_watcher_event(&Event::Apply(key));
-        }
-        assert_eq!(
-            unlabelled_key_names(&store, "a", "shop", &[labelled]),
-            ["shop-t"]
-        );
     }
 
     #[test]

@@ -6,16 +6,18 @@
 use k8s_openapi::api::core::v1::Secret;
 use keys::PrivateKey;
 use kube::ResourceExt;
-use kube::api::{Api, ListParams, PostParams};
+use kube::api::{Api, PostParams};
+use kube::runtime::reflector::ObjectRef;
 use resource::dkim::PublicKey;
-use resource::{DkimAlgorithm, DkimKey, KeySource, RelayDomain, Retention};
+use resource::{DkimAlgorithm, DkimKey, KeyPhase, KeySource, RelayDomain, Retention};
 use serde_json::{Value, json};
 
+use super::objects::KeyObjects;
 use crate::context::ControllerContext;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::ssa;
-use crate::{lookup, names};
+use crate::{gitops, lookup, names};
 
 /// The domain that DKIM keys are created for.
 pub struct KeyOwningDomain<'a> {
@@ -96,16 +98,22 @@ pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, Error> {
         .map_err(|error| Error::Internal(error.to_string()))
 }
 
-/// Generates a key with this selector, and creates its Secret and DkimKey. The inner error
-/// describes a name conflict.
+/// Generates a key with this selector, creates its Secret and DkimKey, and adds both to `objects`.
+/// The inner error describes a name conflict.
 pub async fn create_key(
     context: &ControllerContext,
     key_owner: &KeyOwningDomain<'_>,
+    objects: &mut KeyObjects,
     algorithm: DkimAlgorithm,
     selector: &str,
 ) -> Result<Result<(), KeyObjectNameConflict>, Error> {
     let name = key_object_name(key_owner, selector);
-    if let Err(conflict) = check_name_available(context, key_owner, &name, selector).await? {
+    // Domain `a` with selector `b-c` has the same object name as `a-b` with `c`. If the index is
+    // behind, creating the DkimKey finds the conflict, and the next reconcile deletes the Secret.
+    let reference = ObjectRef::new(&name).within(key_owner.namespace);
+    if let Some(key) = context.index.keys.get(&reference)
+        && let Err(conflict) = check_key_owner(&key, key_owner.name)
+    {
         return Ok(Err(conflict));
     }
     let made = tokio::task::spawn_blocking(move || generate(algorithm))
@@ -114,21 +122,20 @@ pub async fn create_key(
     let secret: Secret =
         serde_json::from_value(secret_manifest(key_owner, &name, selector, &made.to_pem()))?;
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
-    match secrets.create(&PostParams::default(), &secret).await {
-        Ok(_) => {}
-        // The Secret already exists, and its key is the one to use.
-        Err(kube::Error::Api(status)) if status.code == 409 => {}
-        Err(error) => return Err(error.into()),
+    let secret = match secrets.create(&PostParams::default(), &secret).await {
+        // If the existing Secret is for this domain and selector, its key is the one to use.
+        Err(kube::Error::Api(status)) if status.code == 409 => secrets.get(&name).await?,
+        outcome => outcome?,
+    };
+    if let Err(conflict) = check_secret_owner(&secret, key_owner.domain, selector) {
+        return Ok(Err(conflict));
     }
     let object = dkim_key_manifest(key_owner, algorithm, selector, &name, KeySource::Generated);
     let made = create_dkim_key_object(context, key_owner, &object).await?;
-    if made.is_ok() {
-        let text = format!("generated DKIM key {selector} ({algorithm:?}); publish its DNS record");
-        context
-            .publish_normal_event(key_owner.domain, "KeyMade", text)
-            .await;
-    }
-    Ok(made)
+    Ok(made.map(|key| {
+        objects.secrets.insert(name.clone(), secret.into());
+        objects.keys.insert(name, key);
+    }))
 }
 
 /// Creates the DkimKey for a user-provided key. The inner error describes a name conflict.
@@ -138,7 +145,7 @@ pub async fn create_imported_key(
     algorithm: DkimAlgorithm,
     selector: &str,
     secret: &str,
-) -> Result<Result<(), KeyObjectNameConflict>, Error> {
+) -> Result<Result<DkimKey, KeyObjectNameConflict>, Error> {
     let object = dkim_key_manifest(key_owner, algorithm, selector, secret, KeySource::Imported);
     create_dkim_key_object(context, key_owner, &object).await
 }
@@ -150,6 +157,7 @@ pub async fn adopt_orphaned_secrets(
     context: &ControllerContext,
     key_owner: &KeyOwningDomain<'_>,
     keys: &[DkimKey],
+    listed: &mut KeyObjects,
 ) -> Result<bool, Error> {
     // During deletion, the DkimKeys may be removed first while the Secrets must stay.
     if key_owner.domain.metadata.deletion_timestamp.is_some() {
@@ -157,19 +165,16 @@ pub async fn adopt_orphaned_secrets(
     }
     let objects: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
-    let selected =
-        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN_LABEL, key_owner.name));
     let mut found = false;
-    for secret in secrets.list(&selected).await?.items {
-        let name = secret.name_any();
+    for (name, secret) in listed.secrets.clone() {
         if keys.iter().any(|key| key.spec.secret_name == name) {
             continue;
         }
-        let annotations = secret.annotations();
+        let annotations = secret.object.annotations();
         let domain = annotations.get(names::DKIM_DOMAIN_ANNOTATION);
         let (Some(selector), Ok(public)) = (
             annotations.get(names::DKIM_SELECTOR_ANNOTATION),
-            public_key_from_secret(&secret),
+            &secret.public,
         ) else {
             continue;
         };
@@ -185,6 +190,7 @@ pub async fn adopt_orphaned_secrets(
                 continue;
             }
             delete(&secrets, &name).await?;
+            listed.secrets.remove(&name);
             let text = format!(
                 "deleted the Secret of DKIM key {selector} because its DkimKey was deleted"
             );
@@ -251,24 +257,30 @@ fn key_object_labels(key_owner: &KeyOwningDomain<'_>) -> Value {
     })
 }
 
+/// Returns a new key's Secret with the annotations that the first reconcile would otherwise add.
 fn secret_manifest(
     key_owner: &KeyOwningDomain<'_>,
     name: &str,
     selector: &str,
     text: &str,
 ) -> Value {
-    json!({
+    let mut manifest = json!({
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {
             "name": name, "labels": key_object_labels(key_owner),
             "annotations": {
                 names::DKIM_DOMAIN_ANNOTATION: key_owner.domain.spec.domain, names::DKIM_SELECTOR_ANNOTATION: selector,
                 names::DKIM_OWNER_UID_ANNOTATION: key_owner.domain.uid(),
+                names::DKIM_PHASE_ANNOTATION: KeyPhase::Pending,
             },
         },
         "type": names::DKIM_SECRET_TYPE,
         "stringData": {names::PRIVATE_KEY_SECRET_ENTRY: text},
-    })
+    });
+    if key_owner.deletion_policy == Retention::Retain {
+        gitops::protect_from_pruning(&mut manifest);
+    }
+    manifest
 }
 
 fn dkim_key_manifest(
@@ -295,27 +307,6 @@ fn dkim_key_manifest(
     })
 }
 
-/// Checks that no other domain uses this object name. Domain `a` with selector `b-c` has the same
-/// name as `a-b` with `c`. Runs before a key is generated, so that none is orphaned.
-async fn check_name_available(
-    context: &ControllerContext,
-    key_owner: &KeyOwningDomain<'_>,
-    name: &str,
-    selector: &str,
-) -> Result<Result<(), KeyObjectNameConflict>, Error> {
-    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
-    if let Some(key) = keys.get_opt(name).await?
-        && let Err(conflict) = check_key_owner(&key, key_owner.name)
-    {
-        return Ok(Err(conflict));
-    }
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
-    let there = secrets.get_opt(name).await?;
-    Ok(there.map_or(Ok(()), |secret| {
-        check_secret_owner(&secret, key_owner.domain, selector)
-    }))
-}
-
 /// Checks that a Secret holds the key for this domain and selector.
 fn check_secret_owner(
     secret: &Secret,
@@ -338,27 +329,23 @@ fn check_secret_owner(
     }
 }
 
-/// Creates a DkimKey, unless another domain uses its name.
+/// Creates and returns a DkimKey, unless another domain uses its name.
 async fn create_dkim_key_object(
     context: &ControllerContext,
     key_owner: &KeyOwningDomain<'_>,
     object: &Value,
-) -> Result<Result<(), KeyObjectNameConflict>, Error> {
+) -> Result<Result<DkimKey, KeyObjectNameConflict>, Error> {
     let mut object = object.clone();
     object["apiVersion"] = json!(resource::API_VERSION);
     object["kind"] = json!("DkimKey");
     let object: DkimKey = serde_json::from_value(object)?;
     let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     // Create once and never reapply, because `revoked` belongs to the user.
-    match keys.create(&PostParams::default(), &object).await {
-        Ok(_) => Ok(Ok(())),
-        Err(kube::Error::Api(status)) if status.code == 409 => {
-            let name = object.name_any();
-            let there = keys.get_opt(&name).await?;
-            Ok(there.map_or(Ok(()), |there| check_key_owner(&there, key_owner.name)))
-        }
-        Err(error) => Err(error.into()),
-    }
+    let stored = match keys.create(&PostParams::default(), &object).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => keys.get(&object.name_any()).await?,
+        outcome => outcome?,
+    };
+    Ok(check_key_owner(&stored, key_owner.name).map(|()| stored))
 }
 
 /// Checks that a DkimKey belongs to this RelayDomain.

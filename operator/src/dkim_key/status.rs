@@ -108,10 +108,11 @@ fn keys(context: &ControllerContext, key_owner: &KeyOwningDomain<'_>) -> Api<Dki
     Api::namespaced(context.client.clone(), key_owner.namespace)
 }
 
+/// Writes a key's status if it has changed, and records the DkimKey's new version.
 async fn write_key_status(
     context: &ControllerContext,
     key_owner: &KeyOwningDomain<'_>,
-    observed_key: &ObservedDkimKey,
+    observed_key: &mut ObservedDkimKey,
     now: Timestamp,
 ) -> Result<(), Error> {
     let (object, state) = (&observed_key.object, observed_key.key.state);
@@ -197,14 +198,10 @@ async fn write_key_status(
     if ssa::without_nulls(json!(current)) == status {
         return Ok(());
     }
-    let name = object.name_any();
-    Ok(ssa::apply_status(
-        &keys(context, key_owner),
-        ControllerId::DkimKey,
-        &name,
-        &status,
-    )
-    .await?)
+    let (api, name) = (keys(context, key_owner), object.name_any());
+    observed_key.object.metadata.resource_version =
+        ssa::apply_status_and_get_version(&api, ControllerId::DkimKey, &name, &status).await?;
+    Ok(())
 }
 
 fn conditions_of_types(
@@ -346,10 +343,10 @@ pub async fn write_not_accepted(
         "dnsRecords": publish::filter_dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,
     });
-    apply_domain_status(context, domain, status).await
+    apply_domain_status(context, domain, status).await.map(drop)
 }
 
-/// Writes the DKIM part of a domain's status.
+/// Writes the DKIM part of a domain's status. Returns the domain's new version if it has changed.
 pub async fn write_domain_status(
     context: &ControllerContext,
     domain: &RelayDomain,
@@ -357,7 +354,7 @@ pub async fn write_domain_status(
     desired: &DesiredKeys<'_>,
     observed: &ObservedDkimKeys,
     now: Timestamp,
-) -> Result<(), Error> {
+) -> Result<Option<String>, Error> {
     let before = domain.status.clone().unwrap_or_default();
     let mut conditions =
         ConditionsBuilder::new(&before.conditions, domain.metadata.generation, now);
@@ -448,7 +445,7 @@ async fn apply_domain_status(
     context: &ControllerContext,
     domain: &RelayDomain,
     status: serde_json::Value,
-) -> Result<(), Error> {
+) -> Result<Option<String>, Error> {
     let before = domain.status.clone().unwrap_or_default();
     let current = ssa::without_nulls(json!({
         "conditions": conditions_of_types(&before.conditions, &DOMAIN_CONDITIONS),
@@ -458,9 +455,9 @@ async fn apply_domain_status(
     }));
     let status = ssa::without_nulls(status);
     if current == status {
-        return Ok(());
+        return Ok(None);
     }
     let (namespace, name) = crate::namespace_and_name(domain)?;
     let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
-    Ok(ssa::apply_status(&api, ControllerId::DkimKey, name, &status).await?)
+    Ok(ssa::apply_status_and_get_version(&api, ControllerId::DkimKey, name, &status).await?)
 }

@@ -15,13 +15,17 @@ use kube::runtime::reflector::{self, Store};
 use kube::runtime::watcher::{self, Event};
 use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
-use resource::{DeliveryPool, DkimKey, EventSink, RelayDomain, SmartHostAuth, SubmissionAccount};
+use resource::{
+    DeliveryPool, DkimKey, EventSink, KeyPhase, OnMissingKey, RelayDomain, SmartHostAuth,
+    SubmissionAccount,
+};
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
+use tokio::sync::{OnceCell, mpsc};
 use tokio::time::Instant;
 
 mod secrets;
 
+use crate::conditions::{find, is_true};
 use secrets::SecretVersions;
 
 /// Minimum interval between reconcile triggers. Each trigger restarts a controller's debounce
@@ -48,6 +52,8 @@ pub struct ResourceIndex {
     pub pools: Store<DeliveryPool>,
     /// The versions of the Secrets that resources reference.
     pub secrets: Arc<SecretVersions>,
+    /// Set once every kind has been listed.
+    pub synced: Arc<OnceCell<()>>,
 }
 
 impl ResourceIndex {
@@ -56,13 +62,17 @@ impl ResourceIndex {
     pub async fn wait_until_synced(&self) {
         // Ignore the results: waiting fails only if a store's writer is dropped, and the watches
         // run as long as the program.
-        let _ = tokio::join!(
-            self.domains.wait_until_ready(),
-            self.keys.wait_until_ready(),
-            self.accounts.wait_until_ready(),
-            self.sinks.wait_until_ready(),
-            self.pools.wait_until_ready()
-        );
+        let wait = || async {
+            let _ = tokio::join!(
+                self.domains.wait_until_ready(),
+                self.keys.wait_until_ready(),
+                self.accounts.wait_until_ready(),
+                self.sinks.wait_until_ready(),
+                self.pools.wait_until_ready()
+            );
+        };
+        // A store wakes only the task that polled it last, so one task waits for all the others.
+        self.synced.get_or_init(wait).await;
     }
 }
 
@@ -107,6 +117,7 @@ pub fn start_watches(
         },
         pools: watch_kind(kinds.pools, config, wake.clone(), hash_generation),
         secrets: Arc::default(),
+        synced: Arc::default(),
     };
     let versions = index.secrets.clone();
     tokio::spawn(notify_on_relevant_events(
@@ -143,7 +154,7 @@ fn watch_kind<K>(
     api: Api<K>,
     config: watcher::Config,
     wake: mpsc::Sender<()>,
-    hash_relevant: fn(&K) -> u64,
+    hash_relevant: fn(&K) -> Option<u64>,
 ) -> Store<K>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -187,8 +198,8 @@ async fn notify_on_relevant_events<K>(
     }
 }
 
-/// Tracks a hash of each object's relevant fields.
-struct ChangeTracker<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> u64);
+/// Tracks a hash of each object's relevant fields. An object without a hash is irrelevant.
+struct ChangeTracker<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> Option<u64>);
 
 impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
     /// Records an event and returns whether it changed a relevant field.
@@ -207,14 +218,14 @@ impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
                 false
             }
             Event::InitApply(object) => {
-                seen.insert(key(object), (self.1)(object));
+                seen.extend((self.1)(object).map(|hash| (key(object), hash)));
                 false
             }
             Event::InitDone => true,
-            Event::Apply(object) => {
-                let now = (self.1)(object);
-                seen.insert(key(object), now) != Some(now)
-            }
+            Event::Apply(object) => match (self.1)(object) {
+                Some(now) => seen.insert(key(object), now) != Some(now),
+                None => seen.remove(&key(object)).is_some(),
+            },
             Event::Delete(object) => {
                 seen.remove(&key(object));
                 true
@@ -231,30 +242,30 @@ fn hash_value(value: impl Hash) -> u64 {
 
 /// Hashes a domain's generation, its deletion state, and the conditions from other controllers that
 /// its own conditions depend on.
-fn hash_domain(domain: &RelayDomain) -> u64 {
-    let conditions = domain.status.iter().flat_map(|status| &status.conditions);
-    let others: Vec<String> = conditions
-        .filter(|condition| ["DKIMReady", "OwnershipVerified"].contains(&condition.type_.as_str()))
-        .map(|condition| format!("{}{:?}", condition.type_, condition.status))
-        .collect();
-    let meta = &domain.metadata;
-    hash_value((
-        &meta.uid,
-        meta.generation,
-        meta.deletion_timestamp.is_some(),
-        others,
-    ))
+fn hash_domain(domain: &RelayDomain) -> Option<u64> {
+    let conditions = domain.status.as_ref().map(|status| &status.conditions[..]);
+    let conditions = conditions.unwrap_or_default();
+    let ownership = find(conditions, "OwnershipVerified").map(|one| format!("{:?}", one.status));
+    let outbound = domain.spec.outbound.as_ref();
+    let waits_for_key = outbound
+        .is_some_and(|outbound| outbound.dkim.on_missing_key == OnMissingKey::Defer)
+        && !is_true(conditions, "DKIMReady");
+    Some(hash_value((
+        hash_generation(domain),
+        ownership,
+        waits_for_key,
+    )))
 }
 
 /// Hashes an object's generation and deletion state. The status is ignored, because the controller
 /// that this hash triggers writes it.
-fn hash_generation<K: Resource>(object: &K) -> u64 {
+fn hash_generation<K: Resource>(object: &K) -> Option<u64> {
     let meta = object.meta();
-    hash_value((
+    Some(hash_value((
         &meta.uid,
         meta.generation,
         meta.deletion_timestamp.is_some(),
-    ))
+    )))
 }
 
 /// The login settings of a pool's smart hosts.
@@ -264,23 +275,17 @@ pub fn smart_host_logins(pool: &DeliveryPool) -> impl Iterator<Item = &SmartHost
         .filter_map(|host| host.auth.as_ref())
 }
 
-/// Hashes a DkimKey's generation (which covers revocation), deletion state, phase and record.
-fn hash_dkim_key(key: &DkimKey) -> u64 {
-    let status = key.status.as_ref();
-    let record = status
-        .and_then(|status| status.record.as_ref())
-        .map(|record| &record.value);
-    let phase = status
-        .and_then(|status| status.phase)
-        .map(|phase| format!("{phase:?}"));
-    let meta = &key.metadata;
-    hash_value((
-        &meta.uid,
-        meta.generation,
-        meta.deletion_timestamp.is_some(),
-        phase,
+/// Hashes a DkimKey's generation (which covers revocation), deletion state, phase and record. A new
+/// or pending key is not sent to the nodes, so it has no hash.
+fn hash_dkim_key(key: &DkimKey) -> Option<u64> {
+    let status = key.status.as_ref()?;
+    let phase = status.phase.filter(|phase| *phase != KeyPhase::Pending)?;
+    let record = status.record.as_ref().map(|record| &record.value);
+    Some(hash_value((
+        hash_generation(key),
+        format!("{phase:?}"),
         record,
-    ))
+    )))
 }
 
 #[cfg(test)]
@@ -305,6 +310,30 @@ mod tests {
             changes.record_event(&Event::Apply(domain)),
             "one that comes back is new"
         );
+    }
+
+    #[test]
+    fn a_key_causes_wakeups_only_from_its_publication_until_it_is_pending_again() {
+        let spec = serde_json::from_value(serde_json::json!({
+            "domainRef": {"name": "a"}, "domain": "a.test", "selector": "s",
+            "algorithm": "Ed25519", "secretName": "a-s", "source": "Generated",
+        }));
+        let mut key = DkimKey::new("a-s", spec.expect("good"));
+        let changes = ChangeTracker(Arc::default(), hash_dkim_key);
+        for (phase, wakes) in [
+            (None, false),
+            (Some(KeyPhase::Pending), false),
+            (Some(KeyPhase::Published), true),
+            (Some(KeyPhase::Pending), true),
+            (Some(KeyPhase::Pending), false),
+        ] {
+            key.status.get_or_insert_default().phase = phase;
+            assert_eq!(
+                changes.record_event(&Event::Apply(key.clone())),
+                wakes,
+                "{phase:?}"
+            );
+        }
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! The versions of the Secrets that resources name, as the watch reports them.
+//! The versions of the Secrets that resources name and of DKIM keys, as the watch reports them.
 
 use std::collections::{HashMap, HashSet};
 
@@ -8,10 +8,12 @@ use kube::api::PartialObjectMeta;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
+use crate::names::RELAY_DOMAIN_LABEL;
+
 /// Namespace and name of a Secret.
 type NamespacedSecretName = (String, String);
 
-/// The last seen version of each referenced Secret.
+/// The last seen version of each referenced Secret and each Secret of a generated DKIM key.
 #[derive(Debug, Default)]
 pub struct SecretVersions(Mutex<TrackedSecrets>);
 
@@ -21,6 +23,8 @@ struct TrackedSecrets {
     referenced: HashMap<NamespacedSecretName, WatchedSecretVersion>,
     /// The referenced Secrets seen so far in the current relist.
     listed: HashSet<NamespacedSecretName>,
+    /// The Secrets that are labelled with a RelayDomain, with its name and their `resourceVersion`.
+    of_domains: HashMap<NamespacedSecretName, (String, String)>,
 }
 
 /// The last state of a referenced Secret that the watch reported.
@@ -50,12 +54,22 @@ impl SecretVersions {
         }
     }
 
+    /// Returns the name and `resourceVersion` of each Secret that is labelled with the RelayDomain.
+    pub fn versions_of_domain(&self, namespace: &str, domain: &str) -> HashMap<String, String> {
+        let seen = self.0.lock();
+        let all = seen.of_domains.iter();
+        all.filter(|((home, _), (label, _))| label == domain && home == namespace)
+            .map(|((_, name), (_, version))| (name.clone(), version.clone()))
+            .collect()
+    }
+
     /// Records a watch event and returns whether it changed a referenced Secret.
     pub fn record_watch_event(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
         let mut seen = self.0.lock();
         let TrackedSecrets {
             referenced: named,
             listed,
+            of_domains,
         } = &mut *seen;
         let secret_key = |secret: &PartialObjectMeta<Secret>| {
             (secret.namespace().unwrap_or_default(), secret.name_any())
@@ -72,19 +86,28 @@ impl SecretVersions {
         match event {
             Event::Init => {
                 listed.clear();
+                of_domains.clear();
                 false
             }
             Event::InitApply(secret) | Event::Apply(secret) => {
                 let secret_key = secret_key(secret);
-                let version =
-                    WatchedSecretVersion::Of(secret.resource_version().unwrap_or_default());
-                let changed = set(&secret_key, version);
+                let version = secret.resource_version().unwrap_or_default();
+                match secret.labels().get(RELAY_DOMAIN_LABEL) {
+                    Some(domain) => {
+                        of_domains.insert(secret_key.clone(), (domain.clone(), version.clone()))
+                    }
+                    None => of_domains.remove(&secret_key),
+                };
+                let changed = set(&secret_key, WatchedSecretVersion::Of(version));
                 if matches!(event, Event::InitApply(_)) && named.contains_key(&secret_key) {
                     listed.insert(secret_key);
                 }
                 changed
             }
-            Event::Delete(secret) => set(&secret_key(secret), WatchedSecretVersion::Deleted),
+            Event::Delete(secret) => {
+                of_domains.remove(&secret_key(secret));
+                set(&secret_key(secret), WatchedSecretVersion::Deleted)
+            }
             Event::InitDone => {
                 let gone = named.iter_mut().filter(|(secret_key, version)| {
                     !listed.contains(*secret_key) && **version != WatchedSecretVersion::Deleted

@@ -1,0 +1,355 @@
+//! Tests which requests the RelayDomain controller makes, against an API server in memory whose
+//! watches deliver only when the test says so.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::{Method, StatusCode, Uri};
+use futures::FutureExt;
+use k8s_openapi::ByteString;
+use kube::Client;
+use kube::runtime::reflector::{self, store::Writer};
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+use resource::{DkimKey, RelayCluster, RelayDomain};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::net::UdpSocket;
+
+use crate::config::test_context;
+use crate::context::ControllerContext;
+use crate::dkim_key::KeyObjectCache;
+use crate::lookup::RelayClusterCache;
+use crate::{domain, names};
+
+const CLUSTER: &str = "relayclusters/postroad";
+const DOMAIN: &str = "relaydomains/shop";
+
+/// The objects of one namespace by `resource/name`, and the requests so far.
+#[derive(Default)]
+struct ApiServer {
+    objects: BTreeMap<String, Value>,
+    version: u64,
+    requests: Vec<String>,
+}
+
+impl ApiServer {
+    fn store(&mut self, path: &str, mut object: Value) -> Value {
+        self.version += 1;
+        let metadata = &mut object["metadata"];
+        metadata["name"] = json!(path.split_once('/').unwrap().1);
+        metadata["namespace"] = json!("mail");
+        metadata["uid"] = json!(path);
+        metadata["resourceVersion"] = json!(self.version.to_string());
+        self.objects.insert(path.into(), object.clone());
+        object
+    }
+
+    fn change(&mut self, path: &str, change: impl FnOnce(&mut Value)) -> Value {
+        let mut object = self.objects[path].clone();
+        change(&mut object);
+        self.store(path, object)
+    }
+
+    fn all<K: DeserializeOwned>(&self, resource: &str) -> Vec<K> {
+        let objects = self.objects.iter();
+        objects
+            .filter(|(path, _)| path.starts_with(resource))
+            .map(|(_, object)| serde_json::from_value(object.clone()).unwrap())
+            .collect()
+    }
+
+    fn respond(&mut self, method: &str, uri: &Uri, body: &str) -> Result<Value, StatusCode> {
+        let path = uri.path().split_once("/namespaces/mail/").unwrap().1;
+        let path = path.trim_end_matches("/status");
+        let resource = path.split('/').next().unwrap();
+        let verb = if method == "GET" && path == resource {
+            "LIST"
+        } else {
+            method
+        };
+        self.requests.push(format!("{verb} {resource}"));
+        let mut body: Value = serde_json::from_str(body).unwrap_or_default();
+        if verb == "LIST" {
+            let mut items: Vec<Value> = self.all(resource);
+            items.retain(|item| item["metadata"]["labels"][names::RELAY_DOMAIN_LABEL] == "shop");
+            return Ok(json!({"metadata": {}, "items": items}));
+        }
+        if verb == "POST" {
+            let path = format!("{resource}/{}", body["metadata"]["name"].as_str().unwrap());
+            if self.objects.contains_key(&path) {
+                return Err(StatusCode::CONFLICT);
+            }
+            if let Some(pem) = body["stringData"][names::PRIVATE_KEY_SECRET_ENTRY].as_str() {
+                body["data"] = json!({names::PRIVATE_KEY_SECRET_ENTRY: ByteString(pem.into())});
+            }
+            return Ok(self.store(&path, body));
+        }
+        let found = self.objects.get(path).ok_or(StatusCode::NOT_FOUND)?.clone();
+        Ok(match (verb, resource) {
+            ("GET", _) => found,
+            ("DELETE", _) => self.objects.remove(path).unwrap(),
+            ("PATCH", "events" | "secrets") => found,
+            _ => self.change(path, |object| {
+                object["status"] = body["status"].clone();
+                if path == DOMAIN {
+                    let conditions = object["status"]["conditions"].as_array_mut().unwrap();
+                    conditions.push(accepted_condition());
+                }
+            }),
+        })
+    }
+}
+
+fn accepted_condition() -> Value {
+    json!({
+        "type": "Accepted", "status": "True", "reason": "AsDeclared", "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z",
+    })
+}
+
+/// Starts a resolver that answers NXDOMAIN, and returns its address.
+async fn start_empty_resolver() -> String {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        let mut packet = [0; 512];
+        while let Ok((size, peer)) = socket.recv_from(&mut packet).await {
+            packet[2..4].copy_from_slice(&[0x81, 0x83]);
+            socket.send_to(&packet[..size], peer).await.unwrap();
+        }
+    });
+    address
+}
+
+struct Fixture {
+    server: Arc<Mutex<ApiServer>>,
+    context: Arc<ControllerContext>,
+    key_index: Writer<DkimKey>,
+    /// The domain as the controller's watch last delivered it.
+    domain: Arc<RelayDomain>,
+}
+
+impl Fixture {
+    /// Returns an accepted domain without keys. The index is not synced yet.
+    async fn new(algorithms: &[&str]) -> Fixture {
+        let dns = json!({"keyCheck": "Resolver", "resolvers": [start_empty_resolver().await]});
+        let mut server = ApiServer::default();
+        server.store(
+            CLUSTER,
+            json!({"spec": {"access": {"domainOwnership": "Trust"}, "dns": dns}}),
+        );
+        let spec = json!({
+            "clusterRef": {"name": "postroad"}, "domain": "shop.example.com",
+            "outbound": {"dkim": {"algorithms": algorithms}},
+        });
+        let status = json!({"conditions": [accepted_condition()]});
+        let domain = server.store(DOMAIN, json!({"spec": spec, "status": status}));
+        let server = Arc::new(Mutex::new(server));
+        let shared = server.clone();
+        let respond = move |method: Method, uri: Uri, body: String| async move {
+            match shared.lock().respond(method.as_str(), &uri, &body) {
+                Ok(object) => (StatusCode::OK, object.to_string()),
+                Err(code) => {
+                    let reason = code.canonical_reason().unwrap().replace(' ', "");
+                    let status =
+                        json!({"status": "Failure", "code": code.as_u16(), "reason": reason});
+                    (code, status.to_string())
+                }
+            }
+        };
+        let router: Router = Router::new().fallback(respond);
+        let mut context = test_context(Client::new(router, "mail"));
+        let (store, key_index) = reflector::store();
+        context.index.keys = store;
+        Fixture {
+            server,
+            context: Arc::new(context),
+            key_index,
+            domain: Arc::new(serde_json::from_value(domain).unwrap()),
+        }
+    }
+
+    /// Returns a domain with one pending key, and the key's path. The watches are up to date.
+    async fn with_pending_key() -> (Fixture, String) {
+        let mut fixture = Fixture::new(&["Ed25519"]).await;
+        fixture.deliver_watches();
+        fixture.reconcile().await;
+        fixture.deliver_watches();
+        let key = fixture.server.lock().all::<DkimKey>("dkimkeys").remove(0);
+        (fixture, format!("dkimkeys/{}", key.metadata.name.unwrap()))
+    }
+
+    fn deliver_domain(&mut self) {
+        self.domain = Arc::new(self.server.lock().all(DOMAIN).remove(0));
+    }
+
+    fn deliver_watches(&mut self) {
+        self.deliver_domain();
+        let server = self.server.lock();
+        self.key_index.apply_watcher_event(&Event::Init);
+        for key in server.all("dkimkeys") {
+            self.key_index.apply_watcher_event(&Event::InitApply(key));
+        }
+        self.key_index.apply_watcher_event(&Event::InitDone);
+        let versions = &self.context.index.secrets;
+        versions.record_watch_event(&Event::Init);
+        for secret in server.all("secrets") {
+            versions.record_watch_event(&Event::InitApply(secret));
+        }
+    }
+
+    /// Reconciles the domain and returns the requests.
+    async fn reconcile(&self) -> Vec<String> {
+        domain::reconcile(self.domain.clone(), self.context.clone())
+            .await
+            .unwrap();
+        std::mem::take(&mut self.server.lock().requests)
+    }
+}
+
+#[tokio::test]
+async fn a_new_domain_needs_two_lists_and_eight_writes() {
+    let mut fixture = Fixture::new(&["RSA2048", "Ed25519"]).await;
+    fixture.deliver_watches();
+    Arc::make_mut(&mut fixture.domain).status = None;
+    assert_eq!(fixture.reconcile().await, ["GET relayclusters"]);
+    fixture.deliver_domain();
+    assert_eq!(
+        fixture.reconcile().await.join(", "),
+        "LIST dkimkeys, LIST secrets, POST secrets, POST dkimkeys, POST secrets, POST dkimkeys, \
+         POST events, PATCH dkimkeys, PATCH dkimkeys, PATCH relaydomains"
+    );
+    assert_eq!(
+        fixture.reconcile().await,
+        [""; 0],
+        "before the watches deliver"
+    );
+    fixture.deliver_watches();
+    for _ in 0..2 {
+        assert_eq!(fixture.reconcile().await, [""; 0]);
+    }
+    assert_eq!(fixture.domain.status.as_ref().unwrap().dns_records.len(), 2);
+}
+
+#[tokio::test]
+async fn an_index_that_lacks_a_new_key_does_not_cause_another() {
+    let mut fixture = Fixture::new(&["Ed25519"]).await;
+    fixture.deliver_watches();
+    fixture.reconcile().await;
+    fixture.deliver_domain();
+    for secret in fixture.server.lock().all("secrets") {
+        fixture
+            .context
+            .index
+            .secrets
+            .record_watch_event(&Event::Apply(secret));
+    }
+    assert_eq!(fixture.reconcile().await, ["LIST dkimkeys", "LIST secrets"]);
+}
+
+#[tokio::test]
+async fn a_revocation_takes_effect_before_the_index_has_it() {
+    let (fixture, key) = Fixture::with_pending_key().await;
+    let revoked = fixture
+        .server
+        .lock()
+        .change(&key, |key| key["spec"]["revoked"] = json!(true));
+    let cache = fixture.context.cache::<KeyObjectCache>();
+    let triggered = cache.record_key_event(&serde_json::from_value(revoked).unwrap());
+    assert_eq!(triggered.unwrap().name, "shop");
+    assert!(
+        fixture
+            .reconcile()
+            .await
+            .contains(&"DELETE secrets".to_owned())
+    );
+    assert_eq!(
+        fixture.server.lock().objects[&key]["status"]["phase"],
+        "Revoked"
+    );
+}
+
+#[tokio::test]
+async fn a_changed_secret_is_read_again() {
+    let (mut fixture, key) = Fixture::with_pending_key().await;
+    let secret = key.replace("dkimkeys", "secrets");
+    fixture
+        .server
+        .lock()
+        .change(&secret, |secret| secret["data"] = json!({}));
+    fixture.deliver_watches();
+    fixture.reconcile().await;
+    let status = fixture.server.lock().objects[&key]["status"].to_string();
+    assert!(status.contains("KeyUnreadable"), "{status}");
+}
+
+/// A key that is missed would be treated as deleted, and its private key would be deleted too.
+#[tokio::test]
+async fn key_without_label_is_still_observed() {
+    let (mut fixture, key) = Fixture::with_pending_key().await;
+    fixture
+        .server
+        .lock()
+        .change(&key, |key| key["metadata"]["labels"] = json!({}));
+    // A new generation makes the controller list the keys.
+    fixture
+        .server
+        .lock()
+        .change(DOMAIN, |domain| domain["metadata"]["generation"] = json!(2));
+    fixture.deliver_watches();
+    assert_eq!(
+        fixture.reconcile().await.join(", "),
+        "LIST dkimkeys, GET dkimkeys, LIST secrets, PATCH relaydomains"
+    );
+}
+
+#[tokio::test]
+async fn a_foreign_secret_with_the_name_of_a_new_key_is_not_used() {
+    let (mut fixture, key) = Fixture::with_pending_key().await;
+    fixture.server.lock().objects.remove(&key);
+    let secret = key.replace("dkimkeys", "secrets");
+    fixture
+        .server
+        .lock()
+        .change(&secret, |secret| secret["metadata"] = json!({}));
+    fixture.deliver_watches();
+    fixture.reconcile().await;
+    let server = fixture.server.lock();
+    assert!(!server.objects.contains_key(&key));
+    let status = server.objects[DOMAIN]["status"].to_string();
+    assert!(status.contains("choose another selectorPrefix"), "{status}");
+}
+
+#[tokio::test]
+async fn a_changed_cluster_is_read_again() {
+    let (fixture, _) = Fixture::with_pending_key().await;
+    let cluster: RelayCluster = fixture.server.lock().all(CLUSTER).remove(0);
+    fixture
+        .context
+        .cache::<RelayClusterCache>()
+        .invalidate(&cluster);
+    assert_eq!(fixture.reconcile().await, ["GET relayclusters"]);
+}
+
+#[tokio::test]
+async fn every_task_that_waits_for_the_index_is_woken() {
+    let mut fixture = Fixture::new(&["Ed25519"]).await;
+    let waiters = [(); 2].map(|()| {
+        let context = fixture.context.clone();
+        tokio::spawn(async move { context.index.wait_until_synced().await })
+    });
+    tokio::task::yield_now().await;
+    fixture.deliver_watches();
+    // The runtime has one thread, so each yield runs the tasks that have been woken.
+    for _ in 0..4 {
+        tokio::task::yield_now().await;
+    }
+    assert!(
+        waiters
+            .map(FutureExt::now_or_never)
+            .iter()
+            .all(Option::is_some)
+    );
+}
