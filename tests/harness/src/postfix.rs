@@ -13,6 +13,13 @@ use crate::child::{Process, program_exists, run};
 
 /// Startup timeout. Postfix checks all its files at startup, which is slow on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Perl script that writes a password to the Cyrus SASL database, so that no SASL tool is needed.
+const SET_PASSWORD_SCRIPT: &str = r#"
+use DB_File; use Fcntl;
+my ($file, $user, $realm, $password) = @ARGV;
+tie my %users, "DB_File", $file, O_RDWR | O_CREAT, 0644, $DB_HASH or die "$file: $!";
+$users{"$user\0$realm\0userPassword"} = $password;
+"#;
 
 /// A running Postfix, stopped on drop. The caller owns its directory.
 #[derive(Debug)]
@@ -66,6 +73,19 @@ pub fn check_installed() -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Sets a user's password in the Cyrus SASL database `file`, which is created if necessary.
+///
+/// # Errors
+/// Fails if Perl is missing or the file cannot be written.
+pub fn set_sasl_password(file: &Path, user: &str, realm: &str, password: &str) -> Result<()> {
+    let mut perl = Command::new("perl");
+    perl.args(["-e", SET_PASSWORD_SCRIPT]).arg(file);
+    run(perl.args([user, realm, password]))?;
+    // Postfix reads the file as its own user.
+    fs::set_permissions(file, fs::Permissions::from_mode(0o644))?;
+    chown(file, Some(0), Some(0)).context("a Postfix of our own needs root")
 }
 
 impl Postfix {

@@ -1,7 +1,7 @@
 //! A smart host that requires authentication: a Postfix with SASL and one port per mechanism.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -25,13 +25,6 @@ const SASL_MECHANISMS_AND_DOMAINS: [(&str, &str); 3] = [
 const USERNAME: &str = "relay";
 /// The SASL realm of the users.
 const SASL_REALM: &str = "provider.test";
-/// Perl script that writes a password to the Cyrus SASL database, so that no SASL tool is needed.
-const SET_PASSWORD_SCRIPT: &str = r#"
-use DB_File; use Fcntl;
-my ($file, $user, $realm, $password) = @ARGV;
-tie my %users, "DB_File", $file, O_RDWR | O_CREAT, 0644, $DB_HASH or die "$file: $!";
-$users{"$user\0$realm\0userPassword"} = $password;
-"#;
 
 struct PostfixSmartHost {
     postfix: Postfix,
@@ -118,13 +111,7 @@ fn write_certificate(dir: &Path) -> Result<()> {
 }
 
 fn set_password(dir: &Path, password: &str) -> Result<()> {
-    let file = dir.join("users.db");
-    let mut perl = Command::new("perl");
-    perl.args(["-e", SET_PASSWORD_SCRIPT]).arg(&file);
-    run(perl.args([USERNAME, SASL_REALM, password]))?;
-    // Postfix reads the file as its own user.
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
-    chown(&file, Some(0), Some(0)).context("a Postfix of our own needs root")
+    postfix::set_sasl_password(&dir.join("users.db"), USERNAME, SASL_REALM, password)
 }
 
 /// Returns resources that route each domain's outbound mail to the provider's port for its
