@@ -19,7 +19,7 @@ pub const SYSTEM_UNDER_TEST_ADDRESS: &str = "127.0.0.1:2525";
 pub const SMTP_SINK_PORT: u16 = 2526;
 /// Extra time after the last delivery, so that cleanup work (recording results, removal from the
 /// queue) is counted.
-const POST_DELIVERY_WAIT: Duration = Duration::from_millis(500);
+pub const POST_DELIVERY_WAIT: Duration = Duration::from_millis(500);
 /// Interval at which the number of messages that smtp-sink has received is polled.
 const SINK_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -1,6 +1,7 @@
 //! Benchmarks Postroad's speed and resource use against Postfix and against its own log alone.
 //!
 //! ```text
+//! workloads.rs six kinds of real mail, through Postfix and Postroad or through two builds
 //! smtp.rs      smtp-source -> Postroad or Postfix -> smtp-sink
 //! systems.rs   starts the systems under test
 //! load.rs      sends and counts messages
@@ -49,6 +50,7 @@ mod report;
 mod smtp;
 mod spread;
 mod systems;
+mod workloads;
 
 // Use the same allocator as `postroad`, so that the allocator does not skew the in-process
 // baseline.
@@ -67,6 +69,10 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
+    /// CPU per message, throughput and floor of six workloads. Needs root, Postfix and OpenDKIM
+    Workloads(workloads::Options),
+    /// The same workloads with two builds of Postroad, in turns. Needs root
+    CompareWorkloads(workloads::CompareOptions),
     /// Messages a second and CPU per message, end to end by SMTP, Postroad and Postfix alike. Needs root and Postfix
     Smtp(smtp::Options),
     /// CPU per message of two programs, ten pairs in turns. Needs root and Postfix
@@ -166,6 +172,8 @@ fn run(cli: Cli) -> Result<()> {
         }
     });
     match cli.what {
+        Benchmark::Workloads(options) => workloads::run(&options, &keep_running),
+        Benchmark::CompareWorkloads(options) => workloads::compare(&options, &keep_running),
         Benchmark::Smtp(options) => smtp::run(&options, &keep_running),
         Benchmark::Compare(options) => compare::run(&options, &keep_running),
         Benchmark::Http(options) => runtime.block_on(http::run(&options, &keep_running)),

@@ -63,7 +63,8 @@ pub struct SystemUnderTest {
     _dir: tempfile::TempDir,
 }
 
-enum SystemProcesses {
+/// The processes of a system. Dropping them stops it.
+pub enum SystemProcesses {
     Postfix(Postfix),
     Up(Process),
     Cluster(Cluster),
@@ -79,11 +80,7 @@ impl SystemUnderTest {
         parent: &Path,
         namespace: &NetworkNamespace,
     ) -> Result<SystemUnderTest> {
-        let dir = tempfile::Builder::new()
-            .prefix("postroad-bench-")
-            .tempdir_in(parent)?;
-        // Postfix's processes run as other users.
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
+        let dir = create_system_dir(parent)?;
         let files = || {
             let files = write_relay_config(
                 program,
@@ -129,7 +126,14 @@ impl SystemUnderTest {
 
     /// Returns the ids of the system's processes, or of their ancestors.
     pub fn pids(&self) -> Vec<u32> {
-        match &self.running {
+        self.running.pids()
+    }
+}
+
+impl SystemProcesses {
+    /// Returns the ids of the processes, or of their ancestors.
+    pub fn pids(&self) -> Vec<u32> {
+        match self {
             SystemProcesses::Postfix(postfix) => vec![postfix.pid()],
             SystemProcesses::Up(process) => vec![process.pid()],
             SystemProcesses::Cluster(cluster) => cluster.pids(),
@@ -138,7 +142,18 @@ impl SystemUnderTest {
     }
 }
 
-fn start_postroad_up(
+/// Creates a temporary directory for a system's configuration and data.
+pub fn create_system_dir(parent: &Path) -> Result<tempfile::TempDir> {
+    let dir = tempfile::Builder::new()
+        .prefix("postroad-bench-")
+        .tempdir_in(parent)?;
+    // Postfix's processes run as other users.
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
+    Ok(dir)
+}
+
+/// Starts `postroad up` with the resources in `files`.
+pub fn start_postroad_up(
     dir: &Path,
     files: &Path,
     replicas: u32,
@@ -163,7 +178,7 @@ fn start_postroad_up(
 }
 
 /// Returns Postfix's default setup, adjusted to allow 100 sessions from one client.
-fn default_postfix_setup() -> PostfixConfig {
+pub fn default_postfix_setup() -> PostfixConfig {
     PostfixConfig::new(SYSTEM_UNDER_TEST_ADDRESS)
         .with_parameter("relayhost", &format!("[127.0.0.1]:{SMTP_SINK_PORT}"))
         .with_parameter("default_process_limit", "150")
@@ -175,7 +190,7 @@ fn default_postfix_setup() -> PostfixConfig {
 /// Tunes Postfix for a busy relay: 100 concurrent deliveries, long-lived processes, and no delay
 /// when mail arrives faster than it leaves. Durability is unchanged, with one file and fsync per
 /// message.
-fn tuned_postfix_setup(plain: PostfixConfig) -> PostfixConfig {
+pub fn tuned_postfix_setup(plain: PostfixConfig) -> PostfixConfig {
     plain
         .with_parameter("default_process_limit", "300")
         .with_parameter("default_destination_concurrency_limit", "100")
