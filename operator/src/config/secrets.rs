@@ -5,11 +5,13 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::Api;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::context::ControllerContext;
 use crate::lookup;
@@ -17,6 +19,8 @@ use crate::lookup;
 /// Maximum size of a password or client secret, in bytes. The longest real ones are signed tokens
 /// of about 2 KiB.
 const TEXT_BYTES_MAX: usize = 8192;
+/// How long a cluster's own Secrets are cached, so that a deleted cluster's keys are dropped.
+const CLUSTER_SECRET_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// The result of reading a Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,9 +154,10 @@ pub async fn read_cached<T: Clone + Send + 'static, E: Display + Send + 'static>
     }
 }
 
-/// The Secrets with each cluster's CA and sealing key, by namespace and name.
+/// The Secrets with each cluster's CA and sealing key, by namespace and name, with the time of the
+/// read.
 #[derive(Default)]
-struct ClusterSecretCache(Mutex<HashMap<(String, String), Secret>>);
+struct ClusterSecretCache(Mutex<HashMap<(String, String), (Instant, Secret)>>);
 
 /// Returns one of a cluster's own Secrets, and reads it again only if it has changed or is missing.
 pub async fn read_cluster_secret(
@@ -162,20 +167,26 @@ pub async fn read_cluster_secret(
 ) -> kube::Result<Option<Secret>> {
     let place = (namespace.to_owned(), name.to_owned());
     let cache = context.cache::<ClusterSecretCache>();
-    let previous = cache.0.lock().remove(&place);
-    let read = previous.as_ref().and_then(ResourceExt::resource_version);
+    let previous = {
+        let mut entries = cache.0.lock();
+        entries.retain(|_, (read_at, _)| read_at.elapsed() < CLUSTER_SECRET_CACHE_TTL);
+        entries.remove(&place)
+    };
+    let read = previous
+        .as_ref()
+        .and_then(|(_, secret)| secret.resource_version());
     // This call starts tracking the Secret, so it must come before the first read.
     let is_current = context
         .index
         .secrets
         .is_current(place.clone(), read.as_deref());
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
-    let found = match previous {
-        Some(previous) if is_current => Some(previous),
-        _ => lookup::get(&secrets, name).await?,
+    let (read_at, found) = match previous {
+        Some((read_at, secret)) if is_current => (read_at, Some(secret)),
+        _ => (Instant::now(), lookup::get(&secrets, name).await?),
     };
     if let Some(found) = &found {
-        cache.0.lock().insert(place, found.clone());
+        cache.0.lock().insert(place, (read_at, found.clone()));
     }
     Ok(found)
 }

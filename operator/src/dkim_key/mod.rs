@@ -228,23 +228,33 @@ async fn create_missing_keys(
             dkim.selector_prefix.clone()
         };
         let selector = resource::dkim::selector(&prefix, &day, algorithm, taken);
-        match provision::create_key(context, key_owner, objects, algorithm, &selector).await? {
-            Ok(()) => generated.push(format!("{selector} ({algorithm:?})")),
-            Err(conflict) => observed.problems.push(conflict.to_string()),
+        match provision::create_key(context, key_owner, objects, algorithm, &selector).await {
+            Ok(Ok(())) => generated.push(format!("{selector} ({algorithm:?})")),
+            Ok(Err(conflict)) => observed.problems.push(conflict.to_string()),
+            Err(error) => {
+                publish_generated_keys(context, key_owner.domain, &generated).await;
+                return Err(error);
+            }
         }
     }
-    // One event names all keys. Events with the same reason are merged, and only the first one's
-    // text is kept.
-    let text = match generated.as_slice() {
-        [] => return Ok(changed),
+    publish_generated_keys(context, key_owner.domain, &generated).await;
+    Ok(changed || !generated.is_empty())
+}
+
+/// Publishes one event that names all new keys. Events with the same reason are merged, and only
+/// the first one's text is kept.
+async fn publish_generated_keys(
+    context: &ControllerContext,
+    domain: &RelayDomain,
+    keys: &[String],
+) {
+    let text = match keys {
+        [] => return,
         [key] => format!("generated DKIM key {key}; publish its DNS record"),
         all => format!(
             "generated DKIM keys {}; publish their DNS records",
             all.join(" and ")
         ),
     };
-    context
-        .publish_normal_event(key_owner.domain, "KeyMade", text)
-        .await;
-    Ok(true)
+    context.publish_normal_event(domain, "KeyMade", text).await;
 }

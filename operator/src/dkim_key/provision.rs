@@ -116,6 +116,8 @@ pub async fn create_key(
     {
         return Ok(Err(conflict));
     }
+    // Only the failed create finds a foreign Secret with this name, so each retry then discards a
+    // key. That is rare, whereas looking first would cost a request for every key.
     let made = tokio::task::spawn_blocking(move || generate(algorithm))
         .await
         .map_err(|error| Error::Internal(error.to_string()))??;
