@@ -38,10 +38,12 @@ pub(super) enum CacheInsertOutcome {
     NoRoom,
 }
 
-/// A cached waiting item, its lane, and whether it is in the reserve (overflow) cache.
+/// A cached waiting item's place in its lane, and whether it is in the reserve (overflow) cache. It
+/// omits the item's ID, which is its key and would quadruple its size.
 #[derive(Debug)]
 struct CacheEntry {
-    head: CachedItem,
+    due: Timestamp,
+    rank: i8,
     lane: LaneId,
     in_reserve: bool,
 }
@@ -198,12 +200,13 @@ impl Lanes {
         let last = self
             .get(id)
             .and_then(|l| l.item_displaced_by(head, self.now));
-        let Some(last) = last.and_then(|last| self.remove_item_from_lane(last.item)) else {
+        let evicted = last.and_then(|last| self.remove_item_from_lane(last.item));
+        let Some((last, evicted)) = last.zip(evicted) else {
             self.add_disk_span(id, DueIndexRange::at(head.position()));
             return CacheInsertOutcome::Kept;
         };
-        self.extend_disk_range(id, DueIndexRange::at(last.head.position()));
-        self.add_item_to_lane(id, head, last.in_reserve)
+        self.extend_disk_range(id, DueIndexRange::at(last.position()));
+        self.add_item_to_lane(id, head, evicted.in_reserve)
     }
 
     /// Tries to cache a row in the per-tenant reserve cache. If it does not fit, it is read again
@@ -279,7 +282,8 @@ impl Lanes {
             return CacheInsertOutcome::NoRoom;
         };
         let held = CacheEntry {
-            head,
+            due: head.due,
+            rank: head.rank,
             lane: id,
             in_reserve,
         };
@@ -311,9 +315,11 @@ impl Lanes {
             self.tenants
                 .adjust_overflow_item_count(&lane.key.tenant, -1);
         }
-        if !lane.ready.remove(&held.head) {
+        let CacheEntry { due, rank, .. } = held;
+        let head = CachedItem { rank, due, item };
+        if !lane.ready.remove(&head) {
             let before = lane.next_due();
-            lane.future.remove(&(held.head.due, held.head));
+            lane.future.remove(&(due, head));
             self.update_next_due_time(held.lane, before);
         } else if !lane.has_due_item()
             && let Some(lanes) = self.lanes_with_due_items.get_mut(&lane.key.destination)

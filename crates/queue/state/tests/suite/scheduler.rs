@@ -2,6 +2,7 @@
 
 mod counted;
 mod leader;
+mod memory;
 mod ops;
 mod parks;
 mod property;
