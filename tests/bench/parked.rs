@@ -19,25 +19,30 @@ use crate::{KeepRunningFlag, bare};
 
 /// The number of concurrent appends.
 const CONCURRENT_APPENDS: usize = 128;
-/// How long the append rate is measured, once with an empty queue and once with a full one.
+/// The length of one measurement of the append rate.
 const APPEND_RATE_MEASURE_TIME: Duration = Duration::from_secs(5);
+/// The number of measurements that are averaged for the full queue. It is empty for only one.
+const FULL_QUEUE_MEASUREMENTS: u32 = 3;
 /// Timeout for the queue to become ready, at its first start and after the restart.
 const QUEUE_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of recipient domains.
 const DESTINATIONS: u64 = 1_000;
 
-/// What of it, and how.
+/// Options of the backlog benchmark.
 #[derive(Clone, Debug, Args)]
 pub struct Options {
     /// Messages that wait
     #[arg(long, default_value_t = 1_000_000)]
     messages: u64,
-    /// Octets of a message
+    /// Bytes of a message
     #[arg(long, default_value_t = 2048)]
     octets: usize,
     /// Queue nodes
     #[arg(long, default_value_t = 1)]
     replicas: u32,
+    /// Queue shards
+    #[arg(long, default_value_t = 4)]
+    shards: u32,
 }
 
 /// Runs the benchmark and prints the results.
@@ -45,6 +50,7 @@ pub async fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()
     let sink = FakeNextHop::start().await?;
     let spec = ClusterSpec {
         queues: options.replicas,
+        shards: options.shards,
         edges: 0,
         deliveries: 1,
         ..ClusterSpec::with_default_nodes(&[("d0.test", sink.port)])
@@ -68,7 +74,12 @@ pub async fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let full = measure_append_rate(&done, keep_running).await?;
+    // One measurement may or may not include a compaction of the metadata store.
+    let mut full = 0.0;
+    for _ in 0..FULL_QUEUE_MEASUREMENTS {
+        full += measure_append_rate(&done, keep_running).await?;
+    }
+    full /= f64::from(FULL_QUEUE_MEASUREMENTS);
     appending.shutdown().await;
     // Let pending writes flush and compaction settle.
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -97,7 +108,8 @@ pub async fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()
     }
     let first = begun.elapsed();
     let all = json!({
-        "bench": "parked", "messages": queued, "octets": options.octets, "replicas": options.replicas,
+        "bench": "parked", "messages": queued, "octets": options.octets,
+        "replicas": options.replicas, "shards": options.shards,
         "rss_empty": rss_empty, "rss_full": rss_full, "peak": cluster.peak_memory_bytes_by_node()?,
         "per_second_empty": empty, "per_second_full": full, "share": full / empty,
         "restart_to_first_delivery_seconds": first.as_secs_f64(),
