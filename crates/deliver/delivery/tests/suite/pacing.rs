@@ -10,7 +10,7 @@ use crate::support::{TestEnv, eventually, verdicts};
 
 const SAMPLE_MESSAGE: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
 
-fn load_pacing_config(env: &mut TestEnv, pacing: &str) {
+pub fn load_pacing_config(env: &mut TestEnv, pacing: &str) {
     env.load_manifests(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: relay}}\nspec:\n  pacing: {pacing}\n"
     ));

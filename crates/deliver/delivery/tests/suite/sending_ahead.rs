@@ -9,8 +9,9 @@ use delivery::DeliveryNodeConfig;
 use message::Ulid;
 use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
+use crate::pacing::load_pacing_config;
 use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
-use crate::support::{RunningNode, TEST_TIMEOUT, TestEnv, eventually};
+use crate::support::{RunningNode, TEST_TIMEOUT, TestEnv, eventually, verdicts};
 
 const MESSAGES: usize = 4;
 
@@ -44,12 +45,12 @@ impl Backlog {
     async fn start(
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> Backlog {
-        Backlog::start_with(script, |_| {}).await
+        Backlog::start_with(script, |_, _| {}).await
     }
 
     async fn start_with(
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-        change: impl FnOnce(&mut DeliveryNodeConfig),
+        change: impl FnOnce(&mut TestEnv, &mut DeliveryNodeConfig),
     ) -> Backlog {
         let mut env = TestEnv::new().await;
         // The late greeting lets all items reach the node before the first is sent.
@@ -60,11 +61,11 @@ impl Backlog {
         let remote = env.start_mx_host("d.test", script).await;
         let mut config = env.long_timeout_config();
         config.settings.as_mut().unwrap().connections_per_site = 1;
-        change(&mut config);
+        change(&mut env, &mut config);
         let append = |number: usize| {
             let to = number.to_string();
             (env.queue).append_customized("d.test", &[&to], body(number), |handout| {
-                handout.message.as_mut().unwrap().arrived_ms = 1 + number as u64;
+                handout.message.as_mut().unwrap().arrived_ms = 10 * (1 + number as u64);
             })
         };
         let ids = (0..MESSAGES).map(append).collect();
@@ -111,6 +112,14 @@ impl Backlog {
         assert_eq!(self.connections_and_envelopes_ahead(), (1, 1));
     }
 
+    /// Sends a message to a new host in the same domain, and returns its verdict.
+    async fn send_to_other_host(&mut self, at_mail: ServerAction) -> Verdict {
+        let script = once("MAIL", 0, at_mail);
+        self.env.start_mx_host("other.d.test", script).await;
+        let id = self.env.queue.append("other.d.test", &["x"], body(9));
+        self.env.queue.wait_for_results(id, 0).await[0].verdict()
+    }
+
     async fn wait_for_release(&self, number: usize) {
         let released = || {
             self.env
@@ -140,7 +149,7 @@ async fn envelope_follows_the_dot_or_the_last_chunk() {
 async fn no_envelope_exceeds_the_messages_per_connection() {
     let backlog = Backlog::start_with(
         |_, _| ServerAction::Normal,
-        |config| config.settings.as_mut().unwrap().messages_per_connection = 3,
+        |_, config| config.settings.as_mut().unwrap().messages_per_connection = 3,
     )
     .await;
     backlog.assert_verdicts([Delivered; MESSAGES]).await;
@@ -188,7 +197,7 @@ async fn mishandled_envelope_is_resent_in_the_same_attempt() {
 
 #[tokio::test]
 async fn slow_reply_does_not_hold_the_next_item() {
-    let backlog = Backlog::start_with(once("DOT", 1, ServerAction::Hang), |config| {
+    let backlog = Backlog::start_with(once("DOT", 1, ServerAction::Hang), |_, config| {
         let settings = config.settings.as_mut().unwrap();
         settings.drain_timeout = 3 * TEST_TIMEOUT;
         settings.final_reply_timeout = 3 * TEST_TIMEOUT;
@@ -214,7 +223,7 @@ async fn connection_is_replaced_after_an_abandoned_envelope() {
 #[tokio::test]
 async fn fenced_node_sends_no_dot_for_an_envelope_sent_ahead() {
     let late = ServerAction::Late(Duration::from_millis(1800));
-    let backlog = Backlog::start_with(once("DATA", 2, late), |config| {
+    let backlog = Backlog::start_with(once("DATA", 2, late), |_, config| {
         config.keepalive_interval = Duration::from_millis(100);
         config.fence_after = Duration::from_secs(1);
     })
@@ -223,4 +232,90 @@ async fn fenced_node_sends_no_dot_for_an_envelope_sent_ahead() {
     backlog.env.queue.state.lock().ignores_sessions = true;
     backlog.wait_for_release(2).await;
     assert_eq!(backlog.remote.step_count("DOT"), 2);
+}
+
+#[tokio::test]
+async fn no_envelope_comes_between_the_batches_of_one_item() {
+    let mut id = Ulid::nil();
+    let normal = |_: &str, _| ServerAction::Normal;
+    let backlog = Backlog::start_with(normal, |env, _| {
+        env.load_manifests(
+            "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
+             spec: {egress: {smartHosts: [{host: mx.d.test, port: PORT, tls: Opportunistic, \
+             limits: {recipientsPerMessage: 2}}]}}\n",
+        );
+        // Between messages 0 and 1.
+        id = (env.queue).append_customized("d.test", &["a", "b", "c"], body(9), |handout| {
+            handout.message.as_mut().unwrap().arrived_ms = 15;
+        });
+    })
+    .await;
+    let queue = &backlog.env.queue;
+    let results = queue.wait_for_results(id, 0).await;
+    assert_eq!(verdicts(&results), [Delivered; 3], "{results:?}");
+    queue.wait_for_results(backlog.ids[3], 0).await;
+    assert_eq!(backlog.connections_and_envelopes_ahead(), (1, 3));
+}
+
+#[tokio::test]
+async fn held_item_gets_no_content_after_its_envelope() {
+    let mut backlog = Backlog::start(once("DOT", 1, ServerAction::Wait)).await;
+    backlog.wait_for_second_dot().await;
+    backlog.env.queue.withdraw(backlog.ids[2]);
+    // This message follows the withdrawal on the lease stream, so the node has then seen both.
+    let other = backlog.send_to_other_host(ServerAction::Normal).await;
+    assert_eq!(other, Delivered);
+    backlog.remote.proceed.notify_one();
+    backlog.wait_for_release(2).await;
+    backlog.env.queue.wait_for_results(backlog.ids[3], 0).await;
+    let accepted = backlog.remote.accepted_messages().into_iter();
+    let accepted: Vec<_> = accepted.map(|one| (one.connection, one.body)).collect();
+    let wanted = [(0, 0), (0, 1), (1, 3)].map(|(on, n)| (on, body(n).into_bytes()));
+    assert_eq!(accepted, wanted);
+}
+
+#[tokio::test]
+async fn paused_item_gets_no_content_after_its_envelope() {
+    for action in ["PauseSender", "PauseProvider"] {
+        let rule = format!("{{name: busy, text: [busy], action: {action}, pauseSeconds: 600}}");
+        let pacing = format!("{{providers: [{{name: p, mx: [d.test]}}], replies: [{rule}]}}");
+        let script = once("DOT", 1, ServerAction::Wait);
+        let mut backlog =
+            Backlog::start_with(script, |env, _| load_pacing_config(env, &pacing)).await;
+        backlog.wait_for_second_dot().await;
+        let busy = reply_with("451 4.7.0 busy");
+        assert_eq!(backlog.send_to_other_host(busy).await, Deferred);
+        backlog.wait_for_release(3).await;
+        backlog.remote.proceed.notify_one();
+        backlog.wait_for_release(2).await;
+        let results = backlog.env.queue.wait_for_results(backlog.ids[1], 0).await;
+        assert_eq!(verdicts(&results), [Delivered], "{action}");
+        assert_eq!(backlog.remote.step_count("DOT"), 2, "{action}");
+    }
+}
+
+#[tokio::test]
+async fn no_envelope_exceeds_a_rate_limit() {
+    let normal = |_: &str, _| ServerAction::Normal;
+    let backlog = Backlog::start_with(normal, |env, _| {
+        load_pacing_config(
+            env,
+            "{tenants: [{name: slow, limits: {messagesPerHour: 1}}]}",
+        );
+        for _ in 0..2 {
+            (env.queue).append_customized("d.test", &["slow"], body(9), |handout| {
+                handout.message.as_mut().unwrap().tenant = "slow".into();
+            });
+        }
+    })
+    .await;
+    for id in &backlog.ids {
+        backlog.env.queue.wait_for_results(*id, 0).await;
+    }
+    let is_settled = || (backlog.env.queue.settle_count() > MESSAGES).then_some(());
+    eventually("one limited message", is_settled).await;
+    assert_ne!(backlog.connections_and_envelopes_ahead().1, 0);
+    backlog.node.shut_down().await;
+    assert_eq!(backlog.remote.step_count("MAIL"), MESSAGES + 1);
+    assert_eq!(backlog.remote.accepted_messages().len(), MESSAGES + 1);
 }

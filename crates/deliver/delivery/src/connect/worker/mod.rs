@@ -507,8 +507,10 @@ impl ConnectionWorker {
                 }
                 SmtpSessionEvent::Ask(Question::ConfirmFinalDot) => {
                     connection.flush_if_half_full().await;
-                    // With a substitute sender, this item may need the next transaction for itself.
-                    if !has_substitute {
+                    // This item may need the next transaction for itself: for a substitute sender,
+                    // or for the recipients beyond this batch.
+                    let batch = work.next_recipient_batch(&connection.hop);
+                    if !has_substitute && batch.len() == work.handout.recipients.len() {
                         self.take_next_item_early(connection).await;
                     }
                     match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {

@@ -121,6 +121,7 @@ impl ConnectionWorker {
         if is_withdrawn
             || is_newly_suppressed(&self.context.suppressions, work)
             || !self.next_hop.may_send(now())
+            || self.next_hop.is_paused_or_in_backoff(work, now())
             || !self.may_start_another_item(connection)
         {
             self.give_back_next_item();
@@ -143,8 +144,8 @@ impl ConnectionWorker {
         Some((unshare(next.work), preparation))
     }
 
-    /// Returns the next item to its place in the next hop's queue. If its envelope was sent, the
-    /// connection must be closed.
+    /// Returns the next item to its place in the next hop's queue, or releases it if it may not
+    /// wait there. If its envelope was sent, the connection must be closed.
     pub(super) fn give_back_next_item(&mut self) {
         let Some(next) = self.next_item.take() else {
             return;
@@ -158,7 +159,12 @@ impl ConnectionWorker {
             return outcomes.abandon_attempt(work.item, AttemptStopReason::Fenced);
         }
         outcomes.leased().mark_waiting_for_connection(work.item);
-        self.next_hop.requeue_item(work, now());
+        if self.next_hop.is_paused_or_in_backoff(&work, now()) {
+            // If it were requeued, the next connection would send it. The dispatcher releases it.
+            (self.context.dispatcher).move_items_to_next_hop(vec![work], &self.next_hop);
+        } else {
+            self.next_hop.requeue_item(work, now());
+        }
     }
 
     /// Records whether the host mishandled an envelope that was sent ahead. Returns `true` if it

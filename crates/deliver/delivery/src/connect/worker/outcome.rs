@@ -163,7 +163,7 @@ impl ConnectionWorker {
     /// Drives the session after a transaction. Returns `None` if the connection can serve another
     /// item.
     pub(super) async fn wait_until_ready_or_closed(
-        &self,
+        &mut self,
         connection: &mut Connection,
         used: bool,
     ) -> Option<bool> {
@@ -177,6 +177,8 @@ impl ConnectionWorker {
                     return None;
                 }
                 SmtpSessionEvent::Ask(Question::Next) => {
+                    // The host may be slow to answer QUIT.
+                    self.give_back_next_item();
                     connection.answer_session_question(Answer::Quit)
                 }
                 SmtpSessionEvent::Closed => return Some(used),

@@ -33,6 +33,7 @@ impl ConnectionWorker {
             (self.settings.messages_per_connection).min(self.next_hop.messages_per_connection());
         let mut sent = 0;
         loop {
+            self.recheck_next_item(&connection);
             let early = self.start_next_item().await;
             let mut must_reconnect = false;
             let next = match early {
@@ -72,7 +73,6 @@ impl ConnectionWorker {
             if connection_ended.is_some() || has_others && self.next_host_item.is_some() {
                 self.give_back_next_item();
             }
-            self.recheck_next_item(&connection);
             if let Some((work, results)) = self.next_host_item.take() {
                 if has_others
                     && (self.next_hop.has_cluster_limit() || connection.has_envelope_ahead())

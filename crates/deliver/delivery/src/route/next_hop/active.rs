@@ -95,6 +95,12 @@ impl NextHopQueue {
         )
     }
 
+    /// Returns whether a pause or a backoff keeps an item out of this next hop's queue.
+    pub(crate) fn is_paused_or_in_backoff(&self, work: &DeliveryItem, now: Instant) -> bool {
+        let state = self.state();
+        self.blocking_pause(&state, work, now).is_some() || state.remaining_backoff(now).is_some()
+    }
+
     /// Removes and returns the waiting items that are paused or exceed their tenant's limit on
     /// leased items.
     pub(crate) fn take_excess_items(&self, now: Instant) -> Vec<ExcessItem> {

@@ -182,6 +182,13 @@ impl FakeQueue {
         state.lease_waiting_items();
     }
 
+    /// Asks for a leased item back, as when an operator holds it.
+    pub fn withdraw(&self, id: Ulid) {
+        let state = self.state.lock();
+        let (Handout { item, .. }, token) = state.leased[&id].clone();
+        state.send_event(What::Withdraw(Withdraw { item, token }));
+    }
+
     /// Breaks the Lease stream.
     pub fn break_lease_stream(&self) {
         if let Some(stream) = self.state.lock().stream.take() {

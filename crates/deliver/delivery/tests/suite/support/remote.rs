@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use super::login::{self, FakeAuthConfig};
@@ -27,6 +28,8 @@ pub enum ServerAction {
     Flood,
     /// Reply normally after a delay.
     Late(std::time::Duration),
+    /// Reply normally once the test notifies [`FakeSmtpServer::proceed`].
+    Wait,
 }
 
 pub fn reply_with(line: &str) -> ServerAction {
@@ -83,6 +86,8 @@ type ServerScriptFn = dyn Fn(&str, usize) -> ServerAction + Send + Sync;
 pub struct FakeSmtpServer {
     pub address: SocketAddr,
     pub state: Arc<Mutex<FakeSmtpState>>,
+    /// Ends a [`ServerAction::Wait`].
+    pub proceed: Arc<Notify>,
     script: Arc<ServerScriptFn>,
     /// If set, STARTTLS is offered.
     tls: Option<TlsAcceptor>,
@@ -107,6 +112,7 @@ impl FakeSmtpServer {
         let remote = FakeSmtpServer {
             address,
             state: Arc::default(),
+            proceed: Arc::default(),
             script: Arc::new(script),
             tls,
         };
@@ -166,6 +172,10 @@ impl FakeSmtpServer {
                 let bytes = vec![b'x'; 64 * 1024];
                 while socket.get_mut().write_all(&bytes).await.is_ok() {}
                 return None;
+            }
+            ServerAction::Wait => {
+                self.proceed.notified().await;
+                good.to_string()
             }
             ServerAction::Late(time) => {
                 tokio::time::sleep(time).await;
