@@ -115,6 +115,8 @@ pub struct RaftGroup {
     pub(super) config: GroupConfig,
     pub(super) raw_node: RawNode<GroupLog>,
     pub(super) actions: Vec<GroupAction>,
+    /// Whether an input was handled since the actions were last drained.
+    has_new_input: bool,
     /// Uncommitted proposals, by log index.
     pub(super) pending_proposals: BTreeMap<u64, PendingProposal>,
     unpersisted: VecDeque<UnpersistedReady>,
@@ -218,6 +220,7 @@ impl RaftGroup {
             config,
             raw_node: raw,
             actions: Vec::new(),
+            has_new_input: true,
             pending_proposals: BTreeMap::new(),
             unpersisted: VecDeque::new(),
             unsynced_vote: 0,
@@ -254,6 +257,7 @@ impl RaftGroup {
         if self.stopped {
             return;
         }
+        self.has_new_input = true;
         match input {
             GroupInput::Tick => self.tick(),
             GroupInput::Step(message) => self.step(message),
@@ -279,6 +283,14 @@ impl RaftGroup {
 
     /// Returns the pending actions, to be performed in order.
     pub fn drain_actions(&mut self) -> Vec<GroupAction> {
+        // The caller drains every group after each event, which usually concerns only one.
+        if !std::mem::take(&mut self.has_new_input) {
+            debug_assert!(
+                self.actions.is_empty() && (self.stopped || !self.raw_node.has_ready()),
+                "the group has work although it had no input"
+            );
+            return Vec::new();
+        }
         self.process_readies();
         std::mem::take(&mut self.actions)
     }
