@@ -91,7 +91,7 @@ impl LogGcThread {
         let mut progress = GcProgress {
             begun: Instant::now(),
             pace: ByteThrottle::default(),
-            scrub: Scrubber::default(),
+            scrub: Scrubber::starting_at(rand::random::<u32>() as usize),
             next_metrics_update: Instant::now(),
             idle: false,
             copied: 0,

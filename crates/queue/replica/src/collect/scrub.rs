@@ -29,16 +29,28 @@ pub struct Scrubber {
     cursor: Option<(u64, SegmentCursor)>,
     /// ID of the segment that the scrubber opened most recently.
     last_segment: Option<u64>,
+    /// Position among the sealed segments, modulo their number, at which the first pass begins.
+    first_position: usize,
     /// Whether corruption was found in the current segment.
     corruption_found: bool,
     throttle: ByteThrottle,
     /// Bytes read since startup.
     pub read_bytes: u64,
-    /// Number of complete passes over the log since startup.
+    /// Number of times that the scrubber reached the end of the log since startup.
     pub passes: u64,
 }
 
 impl Scrubber {
+    /// Creates a scrubber whose first pass begins at the sealed segment at `position`, modulo their
+    /// number. Progress is not stored, so pass a random number. Otherwise a node that restarts more
+    /// often than a pass takes would never check its newer segments.
+    pub fn starting_at(position: usize) -> Scrubber {
+        Scrubber {
+            first_position: position,
+            ..Scrubber::default()
+        }
+    }
+
     /// Reads the next chunk. On finishing a segment that is corrupt or unreadable, returns its ID.
     /// [`super::LogGarbageCollector::flag_corrupt_segment`] then determines which bodies are
     /// affected.
@@ -105,7 +117,8 @@ impl Scrubber {
 
     /// Opens the next segment. Returns its ID if it cannot be opened.
     fn open_next_segment(&mut self, segments: &Segments, sealed: &[u64]) -> Option<u64> {
-        let next = sealed
+        let skipped = std::mem::take(&mut self.first_position) % sealed.len().max(1);
+        let next = sealed[skipped..]
             .iter()
             .find(|id| self.last_segment.is_none_or(|last| **id > last));
         let Some(&next) = next else {

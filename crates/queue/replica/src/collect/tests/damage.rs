@@ -216,6 +216,21 @@ fn scrubber_flags_only_the_corrupt_segment() -> TestResult {
     Ok(())
 }
 
+#[test]
+fn scrubber_starts_at_the_given_segment_and_wraps_around() -> TestResult {
+    let harness = mostly_dead_replica(eager_collect_config())?;
+    let segments = harness.segments.list().into_iter();
+    let sealed: Vec<u64> = segments.filter(|it| it.sealed).map(|it| it.id).collect();
+    let corrupt = [sealed[1], sealed[2]];
+    for id in corrupt {
+        assert!(harness.disk.flip_bit(&segment_path(id, 0), 4_096 + 50));
+    }
+    let mut scrub = Scrubber::starting_at(sealed.len() + 2);
+    assert_eq!(run_scrub_pass(&harness, &mut scrub), [sealed[2]]);
+    assert_eq!(run_scrub_pass(&harness, &mut scrub), corrupt);
+    Ok(())
+}
+
 /// A pass takes a day, so a segment can be recycled mid-scan. That must not raise a false
 /// corruption alert.
 #[test]
