@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::files::{CertificateFileMetadata, scan_directory};
 use self::pair::{CertificatePair, CertificateProblem};
-use crate::tls::TicketSecret;
+use crate::session_tickets::TicketSecret;
 
 mod files;
 mod pair;

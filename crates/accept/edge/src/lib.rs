@@ -66,6 +66,7 @@ mod proxy;
 mod quota;
 mod ready;
 mod session;
+mod session_tickets;
 mod shard_runs;
 mod tls;
 

@@ -13,12 +13,10 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use self::read_ahead::ReadAhead;
-use self::tickets::ConnectionTickets;
-pub(crate) use self::tickets::TicketSecret;
 use crate::certificates::Certificates;
+use crate::session_tickets::{ConnectionTickets, TicketSecret};
 
 mod read_ahead;
-mod tickets;
 
 /// A client's connection after the handshake.
 pub(crate) type TlsSocket = Box<TlsStream<ReadAhead>>;

@@ -11,7 +11,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use util::clock::format_seconds;
 
 use super::files::{CERTIFICATE_FILE, KEY_FILE, ROOT_CA_FILE};
-use crate::tls::TicketSecret;
+use crate::session_tickets::TicketSecret;
 
 /// A certificate and its matching private key.
 #[derive(Debug)]

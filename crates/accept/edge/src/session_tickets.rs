@@ -67,7 +67,7 @@ impl TicketSecret {
 
 /// Issues and decrypts the tickets of one connection.
 #[derive(Debug)]
-pub(super) struct ConnectionTickets {
+pub(crate) struct ConnectionTickets {
     secret: TicketSecret,
     is_tls13: AtomicBool,
 }
