@@ -192,7 +192,7 @@ impl Comparison {
     }
 }
 
-/// Sends a message and returns the recipients that were refused, at whichever command.
+/// Sends a message and returns the recipients that were refused at any stage of the transaction.
 fn send_message<'a>(server: &str, number: usize, message: &'a Value) -> Result<Vec<&'a str>> {
     let from = text(&message["from"]);
     let all: Vec<&str> = list(&message["to"]).iter().map(text).collect();

@@ -302,7 +302,7 @@ fn senders_are_routed_by_domain() {
     let result = run(settings, &[("/r", relays), ("/p", logins)]);
     for (domain, user) in [("a.example", "a"), ("b.example", "ann")] {
         let hosts = result.outbound(domain, "smartHosts");
-        // The transport table takes precedence over the sender's host.
+        // `transport_maps` takes precedence over a sender-dependent relay host.
         assert_eq!(hosts[0]["recipientDomains"], json!(["c.example"]));
         assert_eq!(hosts[1]["host"], domain);
         let secret = hosts[1]["auth"]["secretName"].as_str().unwrap();

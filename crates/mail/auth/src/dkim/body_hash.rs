@@ -153,8 +153,8 @@ impl BodyHasher {
                     end = end.min(position);
                 }
             }
-            // What follows the last content may be the end of a line or of the body. The run starts
-            // with content, so it never becomes empty.
+            // Leave trailing whitespace and line breaks out of the run: canonicalization may drop
+            // them. The run starts with another byte, so it never becomes empty.
             let mut run = &chunk[at..end];
             loop {
                 run = match run {

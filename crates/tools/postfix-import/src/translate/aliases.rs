@@ -139,7 +139,7 @@ fn expand(model: &Model<'_>, address: &Address) -> Option<(Vec<Address>, Origin)
     };
     let mut results = Vec::new();
     for result in complete(model, &split_list(&value), address, origin) {
-        // An address that expands to itself goes on to delivery.
+        // If an address maps to itself, Postfix still applies its delivery-time rewriting.
         let later = is_same(&result, address).then(|| on_delivery(model, address));
         results.extend(later.flatten().map_or(vec![result], |(later, _)| later));
     }

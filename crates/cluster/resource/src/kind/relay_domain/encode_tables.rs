@@ -53,7 +53,7 @@ pub enum TableError {
         TABLE_BYTES_MAX >> 20
     )]
     OverBudget,
-    /// The domain's document has no room for the list of parts.
+    /// Referring to the alias table's parts would exceed the size limit of the domain's document.
     #[error("the RelayDomain is too large to add its aliases; shorten its longest list")]
     DomainTooLarge,
     /// The domain's document cannot be decoded.
