@@ -43,7 +43,7 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         "postroad_srs_addresses_total",
         &[(
             "outcome",
-            "`rewritten`, `too_long`, `withheld`, `returned`, `forged`, `expired`",
+            "`rewritten`, `too_long`, `withheld`, `returned`, `forged`, `expired`, `limited`",
         )],
         "SRS addresses. `rewritten`, `too_long` and `withheld` count the forwarded recipients \
          whose sender was rewritten, could not be, or was not because From may be forged. The \

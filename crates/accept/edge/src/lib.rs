@@ -193,6 +193,7 @@ pub fn start(
         hourly_limits: Mutex::default(),
         option_support: Default::default(),
         srs_key: Default::default(),
+        returned_mail: Mutex::default(),
         sender_holds: Default::default(),
         config,
         tls,

@@ -47,6 +47,7 @@ pub(crate) struct EdgeNodeState {
     pub hourly_limits: Mutex<HourlyQuotaTracker>,
     pub option_support: OptionSupport,
     pub srs_key: ClusterKey<StoredSrsKey>,
+    pub returned_mail: Mutex<policy::ReturnedMailLimit>,
     pub sender_holds: SenderHolds,
     /// Cancelled when shutdown starts. No new sessions are accepted, and existing ones end at their
     /// next command.

@@ -160,8 +160,7 @@ pub fn expand_recipient(
     walk.finish()
 }
 
-/// Like [`expand_recipient`], for a recipient of an inbound domain that stands for `target`, as an
-/// SRS address does.
+/// Like [`expand_recipient`], for an SRS address that stands for `target`.
 ///
 /// # Errors
 /// As for [`expand_recipient`].
@@ -174,7 +173,9 @@ pub fn expand_to_target(
     let owner = TargetOwner::of(recipient).behind_alias(&recipient.mailbox, true);
     walk.visit(target, &owner, false)?;
     walk.expansion.require_target()?;
-    walk.finish()
+    let mut expansion = walk.finish()?;
+    (expansion.added.iter_mut()).for_each(|one| one.is_returned = true);
+    Ok(expansion)
 }
 
 /// Returns the archive copy of null-sender mail, if the first author's domain has an archive. It is
@@ -507,6 +508,7 @@ impl<'a> AliasWalk<'a> {
             dsn,
             return_path: None,
             is_archive: self.is_archive,
+            is_returned: false,
         });
         Ok(())
     }

@@ -1,10 +1,21 @@
 //! Decides on the envelope sender of forwarded mail, and which recipients are SRS addresses.
 
-use message::{Mailbox, ReversePath};
+use std::time::{Duration, Instant};
+
+use message::{Mailbox, Reply, ReversePath};
 use resource::{Catalog, RewriteSender};
 
-use crate::QueuedRecipient;
+use crate::queued::CopyKey;
 use crate::srs::{SrsError, SrsKey, has_srs_form};
+use crate::{Allowances, PolicyResult, QueuedRecipient, RecipientAdmission, Refusal};
+
+/// Maximum messages a day that a tenant's SRS addresses carry to one original sender. Real ones
+/// carry a few bounces and automatic replies. But the sender of forwarded mail can be forged, and
+/// whoever then sees the SRS address can write to somebody who never wrote to the relay.
+pub const RETURNED_MESSAGES_PER_DAY_MAX: u32 = 50;
+/// Maximum original senders whose returned mail is counted, at about 200 bytes each.
+const COUNTED_SENDERS_MAX: usize = 100_000;
+const DAY: Duration = Duration::from_secs(86_400);
 
 /// How an inbound domain forwards mail to one recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,11 +48,10 @@ pub fn plan_forwarding(
         uses_srs: false,
         may_keep_sender: false,
     };
-    // A bounce of an archive copy would tell the sender where the archive is.
-    let Some(sender) = sender
-        .mailbox()
-        .filter(|_| !(rewrites && recipient.is_archive))
-    else {
+    // A bounce of an archive copy would tell the sender where the archive is. Mail to an SRS
+    // address may go to the client itself, which would learn an SRS address for any sender.
+    let hides_sender = recipient.is_returned || rewrites && recipient.is_archive;
+    let Some(sender) = sender.mailbox().filter(|_| !hides_sender) else {
         return Some(plan);
     };
     let sender = sender.destination();
@@ -92,4 +102,39 @@ fn issuing_tenant<'a>(catalog: &'a Catalog, address: &Mailbox) -> Option<&'a str
     }
     let inbound = catalog.inbound_settings_for(address.destination().as_str())?;
     (inbound.forwarding?.rewrite_sender != RewriteSender::Never).then_some(&*inbound.tenant)
+}
+
+/// Counts the mail that one edge node accepts for SRS addresses.
+#[derive(Debug)]
+pub struct ReturnedMailLimit(Allowances<CopyKey>);
+
+impl Default for ReturnedMailLimit {
+    fn default() -> ReturnedMailLimit {
+        ReturnedMailLimit(Allowances::new(DAY, COUNTED_SENDERS_MAX))
+    }
+}
+
+impl ReturnedMailLimit {
+    /// Counts a message to an SRS address that stands for `sender`. All addresses for one sender
+    /// count together, whatever their day, domain or spelling. The `edges` edge nodes share the
+    /// limit equally.
+    ///
+    /// # Errors
+    /// 451 4.7.1 beyond [`RETURNED_MESSAGES_PER_DAY_MAX`].
+    pub fn charge(
+        &mut self,
+        sender: &Mailbox,
+        admission: &RecipientAdmission,
+        edges: u32,
+        now: Instant,
+    ) -> PolicyResult {
+        let share = RETURNED_MESSAGES_PER_DAY_MAX.div_ceil(edges.max(1));
+        // The tenant's own clients may write to anybody.
+        if admission.principal.is_some()
+            || (self.0).try_take(CopyKey::new(sender, admission), share, now)
+        {
+            return Ok(());
+        }
+        Err(Refusal::from_reply(Reply::srs_limit_reached()))
+    }
 }

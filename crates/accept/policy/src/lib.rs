@@ -35,6 +35,7 @@ use message::{Reply, ReversePath};
 use resource::{Account, Catalog, ListenerSettings};
 
 mod account;
+mod allowance;
 mod api_key;
 mod authentication;
 mod bearer;
@@ -56,6 +57,7 @@ mod verdict;
 mod tests;
 
 pub use account::{SmtpAuthOptions, check_login, smtp_auth_options};
+pub use allowance::Allowances;
 pub use api_key::{
     authenticate_access_key, authenticate_api_key, authenticate_http_bearer, may_send_key,
 };
@@ -68,7 +70,8 @@ pub use expansion::{
 pub use failed_logins::FailedLoginTracker;
 pub use feedback::admit_feedback_recipient;
 pub use forwarding::{
-    ForwardingPlan, is_srs_recipient, plan_forwarding, resolve_srs_recipient, tenant_sending_from,
+    ForwardingPlan, RETURNED_MESSAGES_PER_DAY_MAX, ReturnedMailLimit, is_srs_recipient,
+    plan_forwarding, resolve_srs_recipient, tenant_sending_from,
 };
 pub use header::{HeaderRewriteInput, RewrittenHeader, rewrite_header};
 pub use hourly::{HourlyQuota, HourlyQuotaTracker, hourly_quota_for_sender, network_quota};

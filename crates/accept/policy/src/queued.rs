@@ -33,6 +33,8 @@ pub struct QueuedRecipient {
     pub forwarded_by: Option<Destination>,
     /// This is a copy for an archive.
     pub is_archive: bool,
+    /// `given` is an SRS address, so the mail returns to the sender of forwarded mail.
+    pub is_returned: bool,
 }
 
 impl QueuedRecipient {
@@ -51,6 +53,7 @@ impl QueuedRecipient {
             return_path: None,
             forwarded_by: None,
             is_archive: false,
+            is_returned: false,
         }
     }
 

@@ -274,6 +274,10 @@ table! {
     rate_exceeded = 451 (4, 7, 1) "hourly limit reached, try again later",
         "The account or network has reached its hourly limit on messages or recipients.",
         "Find out what is sending so much mail. If the volume is legitimate, raise `limits` in the SubmissionAccount or `outbound.limits` in the RelayDomain.";
+    /// The SRS addresses of one sender have carried their daily maximum.
+    srs_limit_reached = 451 (4, 7, 1) "this address has received too much mail, try again later",
+        "The recipient is an SRS address, and the sender that it stands for has already been sent 50 messages through such addresses within a day.",
+        "Nothing, if the messages are bounces: the client retries. Otherwise somebody is misusing the address: see [forwarding](../guides/forwarding.md#bounces).";
     /// Above the SIZE limit, at MAIL or while reading (RFC 1870 section 6).
     too_large = 552 (5, 3, 4) "message too large",
         "The message is larger than `limits.messageSize` in the EdgePool.",

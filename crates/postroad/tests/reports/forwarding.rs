@@ -185,6 +185,35 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
     assert_eq!(bounce.rcpt, "RCPT TO:<Ann@origin.example>");
 }
 
+#[test]
+fn an_srs_address_yields_no_other_and_carries_limited_mail() {
+    let hop = MockNextHop::start(ACCEPTS_7BIT_ONLY);
+    let env = TestEnv::new(hop.port);
+    let outbound = outbound_through(&hop, "{mode: 'Off'}");
+    let spec = format!("aliases: {{catchAll: [bob@away.example]}}, inbound: {{}}, {outbound}");
+    env.write_resource_file("domains", &relay_domain("shop.example", &spec));
+    let _up = env.start_relay(&[]);
+    let srs_address_of = |sender: &str| {
+        submit_over_smtp(&env, sender, "info@shop.example", &message_from(sender));
+        sender_of(&hop.next_attempt()).to_owned()
+    };
+    let (eve, ann) = ("eve@origin.example", "ann@origin.example");
+    let (of_eve, of_ann) = (srs_address_of(eve), srs_address_of(ann));
+
+    submit_over_smtp(&env, "victim@else.example", &of_eve, &message_from(eve));
+    let returned = hop.next_attempt();
+    assert_eq!(returned.rcpt, format!("RCPT TO:<{eve}>"));
+    assert_eq!(sender_of(&returned), "");
+
+    let spellings = [of_ann.clone(), of_ann.to_lowercase(), of_ann.to_uppercase()];
+    for (count, address) in (1..=51).zip(spellings.iter().cycle()) {
+        let expected = if count <= 50 { "250" } else { "451 4.7.1" };
+        let reply = reply_to_rcpt(&env, address);
+        assert!(reply.starts_with(expected), "{count}: {reply}");
+    }
+    assert!(reply_to_rcpt(&env, &of_eve).starts_with("250"));
+}
+
 /// `strict.example` has a DMARC policy and no SPF record. Lookups of other names fail.
 #[test]
 fn forwarding_lends_no_spf_to_forgeries_and_reveals_no_archive() {

@@ -1,7 +1,7 @@
 //! Chooses the envelope sender of forwarded mail, and accepts bounces to its SRS addresses.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use auth::dmarc::{DmarcResult, Policy};
 use auth::{Outcome, common_suffix_label_count};
@@ -153,13 +153,18 @@ impl MailClient {
         let key = self.srs_key().await?;
         let sender =
             policy::resolve_srs_recipient(catalog, key, &recipient.mailbox, unix_seconds());
-        count_address(match sender {
-            Ok(_) => "returned",
-            Err(SrsError::Forged) => "forged",
-            Err(SrsError::Expired) => "expired",
-        });
-        let sender =
-            sender.map_err(|error| Refusal::new(Reply::unknown_recipient(), error.to_string()))?;
+        let sender = sender.map_err(|error| {
+            count_address(match error {
+                SrsError::Forged => "forged",
+                SrsError::Expired => "expired",
+            });
+            Refusal::new(Reply::unknown_recipient(), error.to_string())
+        })?;
+        let edges = self.node.appender.queue.edge_node_count();
+        (self.node.returned_mail.lock())
+            .charge(&sender, &recipient.admission, edges, Instant::now())
+            .inspect_err(|_| count_address("limited"))?;
+        count_address("returned");
         // Check the decoded address for source routing, because an untrusted sender chose it and
         // the servers of an inbound domain trust this relay.
         let domain = sender.destination();
