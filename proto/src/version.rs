@@ -1,10 +1,13 @@
 //! State machine versions, which determine the features that nodes may use.
 
 /// The newest state machine version that this program's edge and delivery nodes support.
-pub const STATE_MACHINE: u32 = 6;
+pub const STATE_MACHINE: u32 = 7;
 /// The first state machine version that stores idempotency keys, labels, send times, rewritten
 /// addresses and source addresses, and whose queue nodes lease by tenant.
 pub const SEND_OPTIONS: u32 = 6;
+/// The first state machine version that accounts for every recipient and for the relay's own mail.
+/// The `version` module of the `queue` crate lists what it adds.
+pub const FULL_ACCOUNTING: u32 = 7;
 /// The state machine version assumed for a node that does not report one.
 pub const STATE_MACHINE_UNSAID: u32 = 3;
 

@@ -349,6 +349,21 @@ pub struct ItemFacts {
     /// The queue's own bounces still go to the message's. Requires state machine version 6.
     #[prost(string, optional, tag = "5")]
     pub return_path: ::core::option::Option<::prost::alloc::string::String>,
+    /// If set, the recipients have already failed and get no attempt. Requires state machine
+    /// version 7.
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<ItemFailure>,
+}
+/// Why the relay itself refuses the recipients of an item, in the form of an SMTP reply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ItemFailure {
+    #[prost(uint32, tag = "1")]
+    pub code: u32,
+    #[prost(string, tag = "2")]
+    pub enhanced: ::prost::alloc::string::String,
+    /// At most 512 bytes.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Owner {

@@ -109,6 +109,7 @@ impl GeneratedMessage {
                 dsn: Vec::new(),
                 return_path: None,
                 original_recipients: Vec::new(),
+                failure: None,
             }],
             size: rng.random_range(2_000..60_000),
             digest: Digest::compute(b""),

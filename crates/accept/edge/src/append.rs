@@ -152,6 +152,11 @@ impl QueueAppender {
         self.queue.current_topology().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
     }
 
+    /// Returns whether the queue stores recipients that have already failed.
+    pub fn supports_full_accounting(&self) -> bool {
+        self.queue.current_topology().state_machine() >= proto::version::FULL_ACCOUNTING
+    }
+
     /// Starts receiving the content for `envelope`, of at most `bytes_max` bytes.
     pub fn begin_message(
         self,
@@ -346,6 +351,9 @@ impl IncomingMessage {
         let Some(placement) = self.assign_id_and_shard(true).await else {
             return AppendOutcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
+        if !self.appender.supports_full_accounting() {
+            recipients.remove_failed_archive_copies();
+        }
         for recipient in recipients.iter_mut() {
             if self.suppresses_dsns {
                 recipient.dsn.notify = Some(DsnNotifyFlags::default());

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use message::header::HeaderSummary;
 use message::labels::Labels;
-use message::{Destination, Envelope, Mailbox, ReversePath, Ulid};
+use message::{Destination, Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::{QueuedRecipient, RecipientAdmission};
 use proto::limits::SUBJECT_BYTES_MAX;
 use proto::v1::{
-    Idempotency, ItemFacts, MessageFacts, MetadataEntry, Origin, Owner, RecipientFacts,
+    Idempotency, ItemFacts, ItemFailure, MessageFacts, MetadataEntry, Origin, Owner, RecipientFacts,
 };
 use resource::reputation::HOLD_REASON_BYTES_MAX;
 use smtp::server::CommitRequest;
@@ -34,6 +34,8 @@ const PROTOBUF_FIELD_OVERHEAD_BYTES: usize = 8;
 /// Bytes reserved for the return path of a forwarded item, which is computed only after the
 /// filters. It holds the SRS form of a typical sender.
 const FORWARDED_RETURN_PATH_BYTES: usize = 96;
+/// Maximum bytes in the text of a failure, as for a next hop's reply.
+const FAILURE_TEXT_BYTES_MAX: usize = 512;
 
 /// Number of bytes of a hold reason that always fit, because the size estimate for each recipient
 /// has this much to spare.
@@ -128,7 +130,11 @@ fn estimate_item_bytes(recipient: &QueuedRecipient) -> usize {
         None if recipient.forwarded_by.is_some() => FORWARDED_RETURN_PATH_BYTES,
         None => 0,
     };
-    recipient.mailbox.byte_len() + owner + hold + return_path + 5 * PROTOBUF_FIELD_OVERHEAD_BYTES
+    let failure = recipient.failure.as_ref().map_or(0, |reply| {
+        reply.text.len().min(FAILURE_TEXT_BYTES_MAX) + 4 * PROTOBUF_FIELD_OVERHEAD_BYTES
+    });
+    let texts = recipient.mailbox.byte_len() + owner + hold + return_path + failure;
+    texts + 5 * PROTOBUF_FIELD_OVERHEAD_BYTES
 }
 
 /// What the recipients of one queue item have in common.
@@ -139,6 +145,8 @@ struct ItemKey<'a> {
     return_path: Option<&'a ReversePath>,
     /// The domain that forwards the item and adds its ARC seal.
     original_domain: Option<Destination>,
+    /// The code and text of the failure.
+    failure: Option<(u16, &'a str)>,
 }
 
 impl<'a> ItemKey<'a> {
@@ -148,6 +156,7 @@ impl<'a> ItemKey<'a> {
             admission: &recipient.admission,
             return_path: recipient.return_path.as_ref(),
             original_domain: recipient.original.as_ref().map(Mailbox::destination),
+            failure: (recipient.failure.as_ref()).map(|reply| (reply.code, &*reply.text)),
         }
     }
 }
@@ -314,12 +323,23 @@ fn group_recipients_into_items(recipients: &[QueuedRecipient]) -> Vec<ItemFacts>
                         .filter(|own| *own != owner_from_admission(first)),
                     hold: key.admission.hold.as_deref().unwrap_or_default().into(),
                     return_path: key.return_path.map(ToString::to_string),
+                    failure: recipient.failure.as_ref().map(failure_from_reply),
                 });
                 open.insert(key, items.len() - 1);
             }
         }
     }
     items
+}
+
+fn failure_from_reply(reply: &Reply) -> ItemFailure {
+    let mut text = reply.text.replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(FAILURE_TEXT_BYTES_MAX));
+    ItemFailure {
+        code: reply.code.into(),
+        enhanced: reply.enhanced.map(|it| it.to_string()).unwrap_or_default(),
+        text,
+    }
 }
 
 fn owner_from_admission(admission: &RecipientAdmission) -> Owner {

@@ -169,12 +169,12 @@ impl SessionLogger<'_> {
     }
 
     /// Logs a target of an alias that gets no copy, while the others do.
-    pub fn alias_target_skipped(&self, target: &Mailbox, refusal: &Refusal) {
+    pub fn alias_target_refused(&self, target: &Mailbox, refusal: &Refusal) {
         tracing::warn!(
             client = %self.peer.client.ip(),
             to = %self.detail.redact(&target.to_string()),
             why = %self.detail.redact(&refusal.reason),
-            "skipped a target of an alias; correct the alias"
+            "a target of an alias is refused by its domain; correct the alias"
         );
     }
 

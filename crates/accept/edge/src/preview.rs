@@ -50,7 +50,7 @@ pub struct AcceptancePreview {
     pub recipients: Vec<(QueuedRecipient, Option<String>)>,
     /// What was refused, such as `MAIL FROM` or a recipient, and why.
     pub refusals: Vec<(String, Refusal)>,
-    /// Notes about checks that only a running relay can make, and about skipped alias targets.
+    /// Notes about checks that only a running relay can make, and about refused alias targets.
     pub notes: Vec<String>,
 }
 
@@ -121,7 +121,7 @@ impl PreviewTransaction<'_> {
         self.data().map_err(|refusal| ("DATA", refusal))?;
         let sender = self.preview.sender.clone();
         let sender = sender.map_or(ReversePath::Null, ReversePath::Mailbox);
-        for one in self.queued.iter() {
+        for one in self.queued.iter().filter(|one| one.failure.is_none()) {
             let (mut one, plan) = (
                 one.clone(),
                 policy::plan_forwarding(self.catalog, &sender, one),
@@ -214,8 +214,8 @@ impl PreviewTransaction<'_> {
             let note = format!("the domain's server was not asked whether {mailbox} exists");
             self.preview.notes.push(note);
         }
-        for (target, refusal) in &expansion.skipped {
-            let note = format!("{target} is left out: {}", refusal.reason);
+        for (target, refusal) in &expansion.refused {
+            let note = format!("{target} fails without an attempt: {}", refusal.reason);
             self.preview.notes.push(note);
         }
         check_expansion_fits(&expansion)?;

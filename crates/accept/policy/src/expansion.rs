@@ -34,10 +34,10 @@ pub struct Expansion {
     pub is_feedback: bool,
     /// One address for each further inbound domain that the aliases lead to.
     pub inbound_targets: Vec<Mailbox>,
-    /// Addresses to ask these servers about. Pass a refused one to [`Expansion::skip`].
+    /// Addresses to ask these servers about. Pass a refused one to [`Expansion::fail`].
     pub call_forwards: Vec<(Mailbox, Arc<[Target]>)>,
-    /// Targets that get no copy, because their domain refuses them.
-    pub skipped: Vec<(Mailbox, Refusal)>,
+    /// The targets that are queued as failed, each with the reason for the log.
+    pub refused: Vec<(Mailbox, Refusal)>,
     /// The recipient itself, if no alias applies. Most mail then needs no allocation.
     unchanged: Option<QueuedRecipient>,
     /// The targets of aliases, then the archive copies.
@@ -51,7 +51,7 @@ impl Expansion {
             is_feedback: false,
             inbound_targets: Vec::new(),
             call_forwards: Vec::new(),
-            skipped: Vec::new(),
+            refused: Vec::new(),
             unchanged: None,
             added: Vec::new(),
         }
@@ -81,32 +81,33 @@ impl Expansion {
         self.unchanged.into_iter().chain(self.added)
     }
 
-    /// Removes an address that its server has refused.
+    /// Marks an address as failed, because its server has refused it.
     ///
     /// # Errors
-    /// Refuses the recipient if no address is left.
-    pub fn skip(&mut self, mailbox: Mailbox, refusal: Refusal) -> PolicyResult {
+    /// Refuses the recipient if all its addresses have failed.
+    pub fn fail(&mut self, mailbox: Mailbox, refusal: Refusal) -> PolicyResult {
         if self.unchanged.is_some() {
             return Err(refusal);
         }
-        let is_skipped = |one: &QueuedRecipient| !one.is_archive && one.mailbox == mailbox;
-        if let Some(position) = self.added.iter().position(is_skipped) {
-            let removed = self.added.remove(position);
-            // The first target is the one that reports success.
-            if let Some(first) = self.added.first_mut().filter(|first| !first.is_archive) {
-                first.dsn.merge(&removed.dsn);
+        let mut targets = self.added.iter_mut();
+        if let Some(failed) = targets.find(|one| one.is_reached() && one.mailbox == mailbox) {
+            failed.failure = Some(refusal.reply.clone());
+            let dsn = failed.dsn.clone();
+            // The first target that is reached reports success.
+            if let Some(first) = self.added.iter_mut().find(|one| one.is_reached()) {
+                first.dsn.merge(&dsn);
             }
         }
-        self.skipped.push((mailbox, refusal));
+        self.refused.push((mailbox, refusal));
         self.require_target()
     }
 
     fn require_target(&self) -> PolicyResult {
-        if self.recipients().any(|one| !one.is_archive) {
+        if self.recipients().any(QueuedRecipient::is_reached) {
             return Ok(());
         }
         // A server's own reply may name the target, which the client must not learn.
-        let why = self.skipped.last().map(|(target, refusal)| {
+        let why = self.refused.last().map(|(target, refusal)| {
             format!(
                 "it is an alias for {target}, which is refused: {}",
                 refusal.reason
@@ -199,14 +200,20 @@ pub fn expand_sender_archive(
     let mut copy = walk.finish()?;
     if copy.is_rewritten() && !is_authorized_for_authors(catalog, client, authors) {
         let is_foreign = |one: &mut QueuedRecipient| one.admission.tenant != submitter.tenant;
-        for one in copy.added.extract_if(.., is_foreign) {
+        if let Some(one) = copy.added.extract_if(.., is_foreign).last() {
             let reason = "another namespace takes archive copies of null-sender mail only from a \
                  client that may send as the author";
             let refusal = Refusal::new(Reply::author_not_owned(), reason);
-            copy.skipped.push((one.mailbox, refusal));
+            // Name the archive as declared, because the other tenant's aliases are its own affair.
+            copy.added.push(QueuedRecipient {
+                is_archive: true,
+                failure: Some(refusal.reply.clone()),
+                ..QueuedRecipient::new(one.given.clone(), submitter.clone(), one.dsn)
+            });
+            copy.refused.push((one.given, refusal));
         }
     }
-    Ok((copy.is_rewritten() || !copy.skipped.is_empty()).then_some(copy))
+    Ok(copy.is_rewritten().then_some(copy))
 }
 
 /// Returns the admission of a recipient that a filter adds: that of its inbound domain, else the
@@ -400,7 +407,7 @@ impl<'a> AliasWalk<'a> {
             if !is_same(&target, mailbox) {
                 self.visit(target, &below, step.is_declared)?;
             } else if !std::mem::replace(&mut has_own_copy, true) {
-                self.queue(mailbox.clone(), owner)?;
+                self.queue(mailbox.clone(), owner, None)?;
             }
         }
         self.depth -= 1;
@@ -417,7 +424,7 @@ impl<'a> AliasWalk<'a> {
         let domain = mailbox.destination();
         let inbound = self.catalog.inbound_settings_for(domain.as_str());
         let is_foreign = inbound.is_some_and(|it| it.tenant != owner.admission.tenant);
-        let owner = &self.owner_within(inbound, owner);
+        let (outer_owner, owner) = (owner, &self.owner_within(inbound, owner));
         let key = CopyKey::new(&mailbox, &owner.admission);
         if self.open.contains(&key) {
             let reason = format!("the alias {mailbox} leads back to itself");
@@ -427,12 +434,16 @@ impl<'a> AliasWalk<'a> {
             return Ok(());
         }
         let step = self.look_up(&mailbox, inbound, owner)?;
-        if is_foreign && let Err(refusal) = check_source_routing(&mailbox, &owner.admission) {
-            self.expansion.skipped.push((mailbox, refusal));
-            return Ok(());
+        let mut verdict = Ok(());
+        if is_foreign {
+            verdict = check_source_routing(&mailbox, &owner.admission);
         }
-        if step.is_none() && (is_foreign || !is_declared) && !self.exists(&mailbox) {
-            return Ok(());
+        if step.is_none() && (is_foreign || !is_declared) {
+            verdict = verdict.and_then(|()| self.check_exists(&mailbox));
+        }
+        if let Err(refusal) = verdict {
+            // The mail has not entered the target's domain, so the failure is the alias's.
+            return self.queue(mailbox, outer_owner, Some(refusal));
         }
         if let Some(inbound) = inbound
             && self.entered.insert(domain)
@@ -446,7 +457,7 @@ impl<'a> AliasWalk<'a> {
         }
         match step {
             Some(step) => self.follow(&mailbox, inbound, owner, step),
-            None => self.queue(mailbox, owner),
+            None => self.queue(mailbox, owner, None),
         }
     }
 
@@ -468,24 +479,24 @@ impl<'a> AliasWalk<'a> {
     }
 
     /// Checks a target against its domain's recipient list, or schedules its call-forward check.
-    fn exists(&mut self, mailbox: &Mailbox) -> bool {
-        let expansion = &mut self.expansion;
-        match check_recipient_or_get_targets(self.catalog, mailbox) {
-            Ok(Some(servers)) => {
-                if !self.is_archive && expansion.call_forwards.len() < CALL_FORWARDS_MAX {
-                    expansion.call_forwards.push((mailbox.clone(), servers));
-                }
-                true
-            }
-            Ok(None) => true,
-            Err(refusal) => {
-                expansion.skipped.push((mailbox.clone(), refusal));
-                false
-            }
+    fn check_exists(&mut self, mailbox: &Mailbox) -> PolicyResult {
+        let checks = &mut self.expansion.call_forwards;
+        if let Some(servers) = check_recipient_or_get_targets(self.catalog, mailbox)?
+            && !self.is_archive
+            && checks.len() < CALL_FORWARDS_MAX
+        {
+            checks.push((mailbox.clone(), servers));
         }
+        Ok(())
     }
 
-    fn queue(&mut self, mailbox: Mailbox, owner: &TargetOwner) -> PolicyResult {
+    /// Adds an address to the expansion. With a `refusal`, it is added as failed.
+    fn queue(
+        &mut self,
+        mailbox: Mailbox,
+        owner: &TargetOwner,
+        refusal: Option<Refusal>,
+    ) -> PolicyResult {
         self.target_count += 1;
         if self.target_count > EXPANDED_ADDRESSES_MAX {
             let reason = format!("it expands to more than {EXPANDED_ADDRESSES_MAX} addresses");
@@ -497,7 +508,11 @@ impl<'a> AliasWalk<'a> {
         if let Some(given) = given.filter(|_| dsn.original.is_empty() && !self.is_archive) {
             dsn.original = format_orcpt(given);
         }
-        self.dsn.notify = self.dsn.notify.map(without_success);
+        let failure = refusal.as_ref().map(|refusal| refusal.reply.clone());
+        match refusal {
+            Some(refusal) => self.expansion.refused.push((mailbox.clone(), refusal)),
+            None => self.dsn.notify = self.dsn.notify.map(without_success),
+        }
         let forwarder = owner.alias.as_ref().filter(|_| owner.is_forwarded);
         self.expansion.added.push(QueuedRecipient {
             original: owner.alias.as_ref().or(given).cloned(),
@@ -509,6 +524,7 @@ impl<'a> AliasWalk<'a> {
             return_path: None,
             is_archive: self.is_archive,
             is_returned: false,
+            failure,
         });
         Ok(())
     }
@@ -554,9 +570,9 @@ impl<'a> AliasWalk<'a> {
                 // A broken alias of the archive must not stop the mail itself.
                 Err(refusal) => {
                     self.expansion.added.truncate(count);
-                    self.expansion.skipped.push((archive, refusal));
                     self.open.clear();
-                    self.depth = 0;
+                    (self.depth, self.target_count) = (0, 0);
+                    self.queue(archive, &owner, Some(refusal))?;
                 }
             }
         }

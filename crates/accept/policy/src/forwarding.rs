@@ -34,7 +34,7 @@ pub fn plan_forwarding(
     sender: &ReversePath,
     recipient: &QueuedRecipient,
 ) -> Option<ForwardingPlan> {
-    if recipient.admission.principal.is_some() {
+    if recipient.admission.principal.is_some() || recipient.failure.is_some() {
         return None;
     }
     let tenant = &*recipient.admission.tenant;

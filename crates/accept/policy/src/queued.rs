@@ -5,7 +5,9 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use message::{Destination, DsnNotifyFlags, Envelope, Mailbox, RecipientDsnParams, ReversePath};
+use message::{
+    Destination, DsnNotifyFlags, Envelope, Mailbox, RecipientDsnParams, Reply, ReversePath,
+};
 
 use crate::{Expansion, PolicyResult, RecipientAdmission, Refusal};
 
@@ -35,6 +37,9 @@ pub struct QueuedRecipient {
     pub is_archive: bool,
     /// `given` is an SRS address, so the mail returns to the sender of forwarded mail.
     pub is_returned: bool,
+    /// If set, the relay itself refuses the address. The queue makes no attempt, records the failure
+    /// and reports it like a next hop's.
+    pub failure: Option<Reply>,
 }
 
 impl QueuedRecipient {
@@ -54,7 +59,13 @@ impl QueuedRecipient {
             forwarded_by: None,
             is_archive: false,
             is_returned: false,
+            failure: None,
         }
+    }
+
+    /// Returns true for an address that gets the message and is not an archive.
+    pub(crate) fn is_reached(&self) -> bool {
+        !self.is_archive && self.failure.is_none()
     }
 
     /// Returns the address whose domain decides the tenant, if that domain is inbound.
@@ -197,7 +208,10 @@ impl QueuedRecipients {
         let Some(queued) = self.queued.get_mut(copy.position) else {
             return self.queued.push(recipient);
         };
-        if queued.is_archive {
+        // The copy belongs to a recipient rather than an archive, and to one that has not failed.
+        if (recipient.is_archive, recipient.failure.is_some())
+            < (queued.is_archive, queued.failure.is_some())
+        {
             std::mem::swap(queued, &mut recipient);
         } else if !recipient.is_archive {
             queued.dsn.merge(&recipient.dsn);
@@ -223,6 +237,15 @@ impl QueuedRecipients {
             .chain(duplicates);
         all.filter(is_kept).for_each(|one| self.push(one));
         true
+    }
+
+    /// Removes the archive copies that have failed, for a queue that cannot record them.
+    pub fn remove_failed_archive_copies(&mut self) {
+        let is_failed = |one: &QueuedRecipient| one.is_archive && one.failure.is_some();
+        if self.queued.iter().any(is_failed) {
+            self.queued.retain(|one| !is_failed(one));
+            self.index = None;
+        }
     }
 
     /// Returns the number of recipients that count against the submitter's hourly limit.
@@ -270,7 +293,9 @@ impl QueuedRecipients {
         for one in self.queued.iter_mut().filter(|one| !one.is_archive) {
             if let Some(dsn) = requested.get_mut(&one.given) {
                 one.dsn.merge(dsn);
-                dsn.notify = dsn.notify.map(without_success);
+                if one.is_reached() {
+                    dsn.notify = dsn.notify.map(without_success);
+                }
             }
         }
     }

@@ -1070,7 +1070,7 @@ impl Leader {
         // Start at a random session, to spread messages across delivery nodes.
         let first = (facts.message.random() >> 8) as usize % sessions.len();
         for (number, item) in facts.items.iter().enumerate() {
-            if item.hold.is_some() {
+            if item.hold.is_some() || item.failure.is_some() {
                 continue;
             }
             let (class, tenant) = match &item.owner {
@@ -2414,15 +2414,10 @@ impl Leader {
             class: class.clone(),
             priority: message.priority,
             return_path: "".into(),
-            items: vec![ItemEnvelope {
-                destination: to.destination(),
-                recipients: vec![message.return_path.clone()],
-                owner: None,
-                hold: None,
-                dsn: Vec::new(),
-                return_path: None,
-                original_recipients: Vec::new(),
-            }],
+            items: vec![ItemEnvelope::new(
+                to.destination(),
+                vec![message.return_path.clone()],
+            )],
             size: body.len() as u64,
             digest: Digest::compute(&body),
             head: None,

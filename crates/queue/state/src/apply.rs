@@ -334,6 +334,33 @@ impl ShardApplier<'_> {
             0 => self.finish_message(id, &message, MessageOutcome::Delivered),
             _ => self.rows.messages().put(id, message),
         }
+        for (number, item) in (0u32..).zip(&facts.items) {
+            let message = id;
+            self.apply_initial_failure(ItemId { message, number }, item);
+        }
+    }
+
+    /// Fails the recipients of a new item, if its envelope says that they have failed. They get the
+    /// same events and DSN as if a next hop had rejected them.
+    fn apply_initial_failure(&mut self, id: ItemId, facts: &ItemEnvelope) {
+        let Some(failure) = &facts.failure else {
+            return;
+        };
+        let Some((before, message)) = self.item_with_message(id) else {
+            return;
+        };
+        // No session has the ID 0, so the events name no delivery node.
+        let refusal = ItemDeliveryReport {
+            item: id,
+            token: LeaseToken(0),
+            session: LeaseSessionId(0),
+            release: false,
+            results: Vec::from_iter((0..before.recipients).map(|it| failure.to_result(it))),
+            retry_at: None,
+            give_up: false,
+            reports: Vec::new(),
+        };
+        self.settle_under_current_lease(&refusal, &before, &message);
     }
 
     fn create_item(
@@ -360,13 +387,13 @@ impl ShardApplier<'_> {
         let token = LeaseToken(self.index);
         let express = grant_to.iter().find(|grant| grant.number == id.number);
         let hold = facts.hold.as_ref();
-        let hold = hold.filter(|_| !planted(PlantedBug::HoldIgnored));
+        let hold = hold.filter(|_| facts.failure.is_none() && !planted(PlantedBug::HoldIgnored));
         let due = if planted(PlantedBug::ScheduleIgnored) {
             self.now
         } else {
             message.first_due().max(self.now)
         };
-        let is_ready = hold.is_none() && due == self.now;
+        let is_ready = hold.is_none() && facts.failure.is_none() && due == self.now;
         let grant = express.filter(|grant| is_ready && self.session_exists(grant.session));
         let state = match (hold, grant) {
             (Some(reason), _) => ItemState::Held {

@@ -211,9 +211,63 @@ pub struct ItemEnvelope {
     /// The addresses before rewriting of the recipients that were rewritten, by recipient index.
     /// Requires state machine version 6.
     pub original_recipients: Vec<(u32, Arc<str>)>,
+    /// If set, the recipients have already failed and get no attempt. Requires state machine
+    /// version 7.
+    pub failure: Option<Arc<ItemFailure>>,
+}
+
+/// Why the relay itself refuses the recipients of an item, in the form of an SMTP reply.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ItemFailure {
+    /// The SMTP reply code.
+    pub code: u16,
+    /// Enhanced status code (RFC 3463). May be empty.
+    pub enhanced: Arc<str>,
+    /// The reply's text, at most [`RESULT_TEXT_MAX`] bytes.
+    pub text: Arc<str>,
+}
+
+impl ItemFailure {
+    /// Returns the failure as the result of the recipient with this index.
+    pub(crate) fn to_result(&self, recipient: u32) -> RecipientResult {
+        RecipientResult {
+            recipient,
+            verdict: DeliveryVerdict::Failed,
+            code: self.code,
+            enhanced: self.enhanced.clone(),
+            text: self.text.clone(),
+            remote_host: Arc::default(),
+            remote_address: Arc::default(),
+            tls: Arc::default(),
+            connect_ms: 0,
+            total_ms: 0,
+            dkim_selectors: Vec::new(),
+            never_reached: true,
+            ambiguous: false,
+            dsn_passed: false,
+            smart_host: false,
+            reason: (&*self.enhanced == "5.1.1").then_some(events::Reason::UnknownRecipient),
+            suppressed: false,
+            source_address: Arc::default(),
+        }
+    }
 }
 
 impl ItemEnvelope {
+    /// Creates an item that differs from its message in nothing but the recipients.
+    pub fn new(destination: Destination, recipients: Vec<Arc<str>>) -> ItemEnvelope {
+        ItemEnvelope {
+            destination,
+            recipients,
+            owner: None,
+            hold: None,
+            dsn: Vec::new(),
+            return_path: None,
+            original_recipients: Vec::new(),
+            failure: None,
+        }
+    }
+
     /// Returns the address before rewriting of the recipient with this index, if it was rewritten.
     pub fn original_recipient(&self, number: u32) -> Option<&Arc<str>> {
         let found = self

@@ -18,13 +18,14 @@
 //! - Version 6: each shard remembers idempotency keys. A message may have a send time, labels and
 //!   its addresses before rewriting, an item its own envelope sender, and a result the address that
 //!   it was sent from.
+//! - Version 7: an item may start out failed.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{PlantedBug, planted};
 use crate::{Command, ItemEnvelope, MessageEnvelope, SendOptions, ShardState};
 
 /// The newest state machine version that this program supports.
-pub const NEWEST: u32 = 6;
+pub const NEWEST: u32 = 7;
 
 /// The first state machine version in which a delayed request to open a lease session is ignored if
 /// a later one was applied. In earlier versions, each request supersedes the sessions before it in
@@ -46,6 +47,9 @@ pub const KEY_VALUE_RECORDS_VERSION: u32 = 5;
 /// original recipients and source addresses.
 pub const SEND_OPTIONS_VERSION: u32 = 6;
 
+/// The first state machine version that accounts for every recipient and for the relay's own mail.
+pub const FULL_ACCOUNTING_VERSION: u32 = 7;
+
 /// From this version, an upgrade also needs support from edge and delivery nodes and approval by
 /// the control group's leader (`leader/src/upgrade.rs`). In earlier ones, only the group's voters
 /// must support it.
@@ -60,7 +64,9 @@ impl Command {
             Command::VerifyDigest { .. } => 2,
             Command::Report(_) => BATCHED_DSNS_VERSION,
             Command::Records(batch) => batch.min_version(),
-            Command::Append(append) if append.due.is_some() => SEND_OPTIONS_VERSION,
+            Command::Append(append) if append.due.is_some() => {
+                SEND_OPTIONS_VERSION.max(append.facts.min_version())
+            }
             Command::Append(append) => append.facts.min_version(),
             Command::Admin(admin) if admin.wall_time.is_some() => SEND_OPTIONS_VERSION,
             Command::Settle(items) => {
@@ -85,7 +91,9 @@ impl MessageEnvelope {
         let is_rewritten = |item: &ItemEnvelope| {
             item.return_path.is_some() || !item.original_recipients.is_empty()
         };
-        if self.options != SendOptions::default() || self.items.iter().any(is_rewritten) {
+        if self.items.iter().any(|item| item.failure.is_some()) {
+            FULL_ACCOUNTING_VERSION
+        } else if self.options != SendOptions::default() || self.items.iter().any(is_rewritten) {
             SEND_OPTIONS_VERSION
         } else if self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
             BATCHED_DSNS_VERSION

@@ -308,6 +308,7 @@ pub fn sample_envelope(items: usize, recipients: usize) -> MessageEnvelope {
             dsn: Vec::new(),
             return_path: None,
             original_recipients: Vec::new(),
+            failure: None,
         }
     };
     MessageEnvelope {

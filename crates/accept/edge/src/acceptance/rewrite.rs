@@ -21,7 +21,8 @@ impl MailClient {
         policy::default_domain(&catalog, &client, sender, &self.hostname)
     }
 
-    /// Returns the addresses to queue for an authorized recipient, without those that do not exist.
+    /// Returns the addresses to queue for an authorized recipient. Alias targets that do not exist
+    /// are among them, as failed.
     pub(super) async fn expand_recipient(
         &self,
         transaction: &MailTransaction,
@@ -59,13 +60,22 @@ impl MailClient {
             // exceed the compiler's recursion limit.
             if let Err(refused) = check.boxed().await {
                 let reply = Reply::unknown_recipient().with_text(refused.text.to_string());
-                expansion.skip(mailbox, Refusal::new(reply, &*refused.reason))?;
+                expansion.fail(mailbox, Refusal::new(reply, &*refused.reason))?;
             }
         }
-        for (target, refusal) in &expansion.skipped {
-            self.logger().alias_target_skipped(target, refusal);
+        for (target, refusal) in &expansion.refused {
+            self.logger().alias_target_refused(target, refusal);
+        }
+        let needs_bounce = |one: &QueuedRecipient| one.failure.is_some() && !one.is_archive;
+        if expansion.recipients().any(needs_bounce) && !self.can_queue_failures() {
+            return Err(upgrade_needed());
         }
         Ok(expansion)
+    }
+
+    /// Returns whether the queue's format stores recipients that have already failed.
+    pub(super) fn can_queue_failures(&self) -> bool {
+        self.node.appender.supports_full_accounting()
     }
 
     /// Returns whether the queue's format stores original addresses and a return path for each
@@ -120,8 +130,8 @@ impl MailClient {
         else {
             return Ok(());
         };
-        for (target, refusal) in &copy.skipped {
-            self.logger().alias_target_skipped(target, refusal);
+        for (target, refusal) in &copy.refused {
+            self.logger().alias_target_refused(target, refusal);
         }
         if !self.node.appender.supports_split_messages() {
             return Err(upgrade_needed());

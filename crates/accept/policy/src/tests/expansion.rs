@@ -66,7 +66,8 @@ fn describe<'a>(recipients: impl IntoIterator<Item = &'a QueuedRecipient>) -> St
         } else {
             ""
         };
-        format!("{} {}{signed}", it.mailbox, it.admission.tenant)
+        let failed = it.failure.as_ref().map_or("", |_| " failed");
+        format!("{} {}{signed}{failed}", it.mailbox, it.admission.tenant)
     };
     recipients
         .into_iter()
@@ -159,7 +160,12 @@ fn tenants_cannot_divert_or_see_one_anothers_mail() {
             "ann@mail.example",
             "550 5.7.1 relay access denied",
         ),
-        (SHOP, "money@shop.example", "ann@mail.example b"),
+        (
+            SHOP,
+            "money@shop.example",
+            "ann@mail.example b, nobody@bank.example a* failed, \
+             teller%x.example@bank.example a* failed",
+        ),
     ] {
         assert_eq!(outcome(&catalog, client, to), expected, "{to}");
     }
@@ -171,7 +177,38 @@ fn tenants_cannot_divert_or_see_one_anothers_mail() {
         "bank.example"
     );
     assert_eq!(expansion.inbound_targets, [mailbox("boss@bank.example")]);
-    assert_eq!(expansion.skipped.len(), 2);
+    assert_eq!(expansion.refused.len(), 2);
+}
+
+#[test]
+fn an_archive_that_cannot_be_reached_fails_without_a_bounce() {
+    for archive in ["nobody@bank.example", "in@ping.example"] {
+        let catalog = domains(&[
+            (
+                "a",
+                &format!(
+                    "domain: shop.example, inbound: {{archive: {archive}, targets: [{{host: mail.shop.example}}]}}"
+                ),
+            ),
+            (
+                "b",
+                "domain: bank.example, inbound: {recipients: {mode: List, list: [teller]}}",
+            ),
+            (
+                "b",
+                "domain: ping.example, inbound: {}, aliases: {catchAll: ['@pong.example']}",
+            ),
+            (
+                "b",
+                "domain: pong.example, inbound: {}, aliases: {catchAll: ['@ping.example']}",
+            ),
+        ]);
+        let expansion = expand(&catalog, STRANGER, "carl@shop.example", "").unwrap();
+        let expected = format!("carl@shop.example a, {archive} a failed");
+        assert_eq!(describe(expansion.recipients()), expected);
+        let copy = expansion.recipients().last().unwrap();
+        assert_eq!(copy.dsn.notify, DsnNotifyFlags::parse("NEVER"));
+    }
 }
 
 #[test]
@@ -222,7 +259,7 @@ fn loops_and_large_expansions_are_refused_without_naming_targets() {
 fn targets_carry_the_given_address_and_one_reports_success() {
     let catalog = shop_with("catchAll: [a@else.example, b@else.example]", "");
     let parameters = |expansion: &Expansion| -> Vec<String> {
-        let all = expansion.recipients();
+        let all = expansion.recipients().filter(|it| it.is_reached());
         all.map(|it| format!("{} {}", it.dsn.notify.unwrap(), it.dsn.original))
             .collect()
     };
@@ -234,9 +271,9 @@ fn targets_carry_the_given_address_and_one_reports_success() {
     );
 
     let unknown = Refusal::from_reply(Reply::unknown_recipient().with_text("no b@else.example"));
-    assert_eq!(two.skip(mailbox("a@else.example"), unknown.clone()), Ok(()));
+    assert_eq!(two.fail(mailbox("a@else.example"), unknown.clone()), Ok(()));
     assert_eq!(parameters(&two), [first]);
-    let refusal = two.skip(mailbox("b@else.example"), unknown).unwrap_err();
+    let refusal = two.fail(mailbox("b@else.example"), unknown).unwrap_err();
     assert_eq!(refusal.reply(), Reply::unknown_recipient());
 
     let utf8 = expand(&catalog, STRANGER, "ü+@shop.example", "NEVER").unwrap();

@@ -245,6 +245,7 @@ fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
             dsn: Vec::new(),
             return_path: None,
             original_recipients: Vec::new(),
+            failure: None,
         }],
         size: body.len() as u64,
         digest: message::Digest::compute(body),

@@ -31,6 +31,7 @@ pub const STATE_MACHINE_VERSION: u32 = queue::version::NEWEST;
 
 const _: () = assert!(STATE_MACHINE_VERSION == proto::version::STATE_MACHINE);
 const _: () = assert!(queue::version::SEND_OPTIONS_VERSION == proto::version::SEND_OPTIONS);
+const _: () = assert!(queue::version::FULL_ACCOUNTING_VERSION == proto::version::FULL_ACCOUNTING);
 const _: () =
     assert!(queue::IDEMPOTENCY_WINDOW_MS as u128 == proto::limits::IDEMPOTENCY_WINDOW.as_millis());
 

@@ -86,6 +86,7 @@ fn sample_append_entry(index: u64) -> LogEntry {
         dsn: Vec::new(),
         return_path: None,
         original_recipients: Vec::new(),
+        failure: None,
     }];
     let facts = MessageEnvelope {
         message: Ulid::from_bytes(u128::from(index).to_be_bytes()),

@@ -81,6 +81,7 @@ pub(super) fn sample_envelope(m: u8, items: u8, chunks: u32) -> MessageEnvelope 
         dsn: Vec::new(),
         return_path: None,
         original_recipients: Vec::new(),
+        failure: None,
     };
     MessageEnvelope {
         message: message_id(m),

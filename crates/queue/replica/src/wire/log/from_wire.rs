@@ -209,7 +209,21 @@ fn decode_item_envelope(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
         dsn,
         return_path: it.return_path.map(Into::into),
         original_recipients,
+        failure: it.failure.map(decode_item_failure).transpose()?,
     })
+}
+
+fn decode_item_failure(it: v1::ItemFailure) -> Result<Arc<queue::ItemFailure>, WireError> {
+    Ok(Arc::new(queue::ItemFailure {
+        code: decode_reply_code(it.code)?,
+        enhanced: intern::text(&it.enhanced),
+        text: it.text.into(),
+    }))
+}
+
+fn decode_reply_code(code: u32) -> Result<u16, WireError> {
+    let valid = u16::try_from(code).ok().filter(|code| *code < 1000);
+    valid.ok_or_else(|| field_error("code", format!("invalid SMTP reply code {code}")))
 }
 
 fn owner(it: &v1::Owner) -> MailOwner {
@@ -289,12 +303,10 @@ pub(super) fn decode_recipient_result(
             ));
         }
     };
-    let code = u16::try_from(it.code).ok().filter(|code| *code < 1000);
     Ok(RecipientResult {
         recipient: it.recipient,
         verdict,
-        code: code
-            .ok_or_else(|| field_error("code", format!("invalid SMTP reply code {}", it.code)))?,
+        code: decode_reply_code(it.code)?,
         enhanced: intern::text(&it.enhanced),
         text: it.text.into(),
         remote_host: intern::text(&it.remote_host),

@@ -92,6 +92,7 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
                         .into_iter()
                         .collect(),
                     recipients,
+                    failure: None,
                 };
                 let labels = events::EventLabels::new(["tag"], [("key", "value")], "Subject");
                 let annotations = Arc::new(queue::Annotations {

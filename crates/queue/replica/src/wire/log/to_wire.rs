@@ -153,6 +153,11 @@ fn encode_item_envelope(it: &queue::ItemEnvelope) -> v1::ItemFacts {
         }),
         hold: it.hold.as_deref().unwrap_or_default().to_owned(),
         return_path: it.return_path.as_deref().map(str::to_owned),
+        failure: it.failure.as_ref().map(|failure| v1::ItemFailure {
+            code: failure.code.into(),
+            enhanced: failure.enhanced.to_string(),
+            text: failure.text.to_string(),
+        }),
     }
 }
 

@@ -262,6 +262,10 @@ fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
         )?;
     }
     check_text("hold", &item.hold, HOLD_REASON_BYTES_MAX)?;
+    if let Some(failure) = &item.failure {
+        check_text("failure.enhanced", &failure.enhanced, SHORT_FIELD_BYTES_MAX)?;
+        check_text("failure.text", &failure.text, queue::RESULT_TEXT_MAX)?;
+    }
     let return_path = item.return_path.as_deref().unwrap_or_default();
     check_text("items.return_path", return_path, ADDRESS_BYTES_MAX)?;
     item.recipients.iter().try_for_each(check_recipient)

@@ -29,6 +29,7 @@ pub fn sample_envelope(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
         dsn: Vec::new(),
         return_path: None,
         original_recipients: Vec::new(),
+        failure: None,
     };
     MessageEnvelope {
         message: id,
