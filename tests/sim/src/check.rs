@@ -61,7 +61,10 @@ impl ReferenceModel {
             Command::ItemTimerCommand(timer) => {
                 ids.push(timer.item);
                 let message = self.rows.messages().get(&timer.item.message);
-                expires = message.map(|message| message.expires);
+                let item = self.rows.items().get(&timer.item);
+                expires = item
+                    .zip(message)
+                    .map(|(item, message)| item.expires(&message));
             }
             _ => {}
         }

@@ -4,7 +4,7 @@
 //! This state is leader-local and a new leader starts over. A later start time is safe, an earlier
 //! one is not.
 
-use queue::{Message, Timestamp};
+use queue::{Item, Message, Timestamp};
 
 /// Having no delivery node for longer than this counts as an outage, in ms. A node restart, a
 /// stream reconnect and the expiry of an abandoned lease session all take less time.
@@ -36,13 +36,14 @@ impl DeliveryAvailability {
     /// then and had less than `min_remaining_ms` left until its expiry.
     pub(super) fn recovery_time_if_overdue(
         &self,
+        item: &Item,
         message: &Message,
         min_remaining_ms: u64,
         now: Timestamp,
     ) -> Option<Timestamp> {
         let since = self.since(now).unwrap_or(now);
         let recovery_time_if_overdue =
-            message.first_due() < since && message.expires < since.plus_ms(min_remaining_ms);
+            message.first_due() < since && item.expires(message) < since.plus_ms(min_remaining_ms);
         recovery_time_if_overdue.then_some(since)
     }
 }

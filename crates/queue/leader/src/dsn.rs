@@ -65,6 +65,8 @@ pub(super) struct DsnRecipient {
     pub(super) attempt: Option<Timestamp>,
     /// The tenant that owns the recipient's queue item, if it differs from the message's owner.
     pub(super) owner: Option<Arc<MailOwner>>,
+    /// How long the recipient's queue item was held, in ms.
+    pub(super) held_ms: u64,
 }
 
 impl DsnRecipient {
@@ -82,6 +84,7 @@ impl DsnRecipient {
             original: message::notify::decode_xtext(original),
             attempt: None,
             owner: item.owner.clone(),
+            held_ms: item.held_ms,
         }
     }
 
@@ -257,6 +260,7 @@ mod tests {
             original: String::new(),
             attempt,
             owner: None,
+            held_ms: 0,
         }
     }
 

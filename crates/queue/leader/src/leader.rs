@@ -1897,24 +1897,21 @@ impl Leader {
         }
         let jitter = self.rng.random_range(0.0..=1.0);
         let policy = &self.policy.retry;
-        let next = match self.availability.recovery_time_if_overdue(
-            message,
-            policy.overdue_grace_ms(),
-            time,
-        ) {
+        let (expires, grace_ms) = (row.expires(message), policy.overdue_grace_ms());
+        let overdue = (self.availability).recovery_time_if_overdue(row, message, grace_ms, time);
+        let next = match overdue {
             Some(since) => retry::decide_overdue_retry(policy, history, time, since, jitter),
-            None => retry::decide_retry(policy, history, time, message.expires, jitter),
+            None => retry::decide_retry(policy, history, time, expires, jitter),
         };
-        match next {
-            RetryDecision::Retry(at)
-                if at <= message.expires || self.postpone_expired_item(item, row, at) =>
-            {
-                item.retry_at = Some(at);
-            }
-            // Also give up if the retry falls after the message's expiry and the scheduler has no
-            // room to postpone the item.
-            RetryDecision::Retry(_) | RetryDecision::GiveUp => item.give_up = true,
-        }
+        let next = match next {
+            RetryDecision::Retry(at) => Some(at),
+            RetryDecision::GiveUp => retry::second_attempt_time(policy, history, time, jitter),
+        };
+        // Also give up if the retry falls after the item's expiry and the scheduler has no room to
+        // postpone the item.
+        item.retry_at =
+            next.filter(|at| *at <= expires || self.postpone_expired_item(item, row, *at));
+        item.give_up = item.retry_at.is_none();
     }
 
     /// Postpones an expired item in the scheduler's memory until `at`, since its stored state marks
@@ -2113,7 +2110,7 @@ impl Leader {
         if !waits || (tried && !planted(Bug::Hasty)) {
             return;
         }
-        let expire = time >= message.expires;
+        let expire = time >= row.expires(&message);
         let can_receive_dsn = !message.is_dsn && !message.return_path.is_empty();
         let gathers = Leader::is_dsn_batching_enabled(cx.rows);
         if can_receive_dsn && gathers && !expire {
@@ -2151,13 +2148,14 @@ impl Leader {
         if message.first_due() < since && time < since.plus_ms(policy.overdue_grace_ms()) {
             return true;
         }
-        if time < message.expires {
+        let expires = row.expires(message);
+        if time < expires {
             return false;
         }
         // If all hosts of the destination were just found unreachable, no further attempt is
         // needed. Any other destination gets an attempt, even one that is deferring. An item with
         // no attempt in one further lifetime (no node takes its class) expires anyway.
-        let end = message.expires.max(since).plus_ms(policy.lifetime_ms);
+        let end = expires.max(since).plus_ms(policy.lifetime_ms);
         time < end && !self.scheduler.is_unreached_by_all(&row.lane_key(message))
     }
 
@@ -2368,10 +2366,11 @@ impl Leader {
         let random = self.rng.random::<u128>();
         let id = message::in_shard_of(Ulid::from_parts(wall_ms, random), original_id);
         let (id_text, queue_id) = (id.to_string(), original_id.to_string());
-        let until = (reason == Reason::Delayed).then_some(offset.to_wall_ms(message.expires));
         let reported: Vec<_> = recipients
             .iter()
             .map(|told| {
+                let expires = offset.to_wall_ms(message.expires.plus_ms(told.held_ms));
+                let until = (reason == Reason::Delayed).then_some(expires);
                 let mut reported = to_reported_recipient(told, reason, until);
                 reported.last_attempt_millis = told.attempt.map(|at| offset.to_wall_ms(at));
                 reported
@@ -2552,7 +2551,7 @@ impl Leader {
         };
         for (item, row) in message_items(id, message, cx.rows) {
             let waits = matches!(row.state, ItemState::Waiting { .. });
-            let due = waits && !row.notice_sent && time >= row.timer && time < message.expires;
+            let due = waits && !row.notice_sent && time >= row.timer && time < row.expires(message);
             if !due || self.needs_attempt_before_dsn(&row, message, since, time) {
                 continue;
             }

@@ -429,6 +429,8 @@ impl ShardApplier<'_> {
             owner: facts.owner.clone(),
             unreported: 0,
             return_path: facts.return_path.clone(),
+            held_since: None,
+            held_ms: 0,
         };
         self.record_accepted_events((id, &item, message), facts);
         let granted = grant.map(|grant| (grant, item.lane_key(message)));
@@ -846,8 +848,8 @@ impl ShardApplier<'_> {
                 self.hold_item(id, before, item, message, "", reason)
             }
             None => {
-                // Clamp the due time to between now and the message's expiry.
-                let mut due = due.min(message.expires).max(self.now);
+                // Clamp the due time to between now and the item's expiry.
+                let mut due = due.min(item.expires(message)).max(self.now);
                 if !planted(PlantedBug::RetrySendsEarly) {
                     due = due.max(message.first_due());
                 }
@@ -870,6 +872,9 @@ impl ShardApplier<'_> {
     ) {
         self.record_action_events((id, &item, message), EventKind::Held, actor, &reason);
         item.state = ItemState::Held { reason };
+        if self.supports_version(version::FULL_ACCOUNTING_VERSION) {
+            item.held_since = Some(self.now);
+        }
         self.transition_item(id, Some(before), Some(item), message);
     }
 
@@ -1409,7 +1414,7 @@ impl ShardApplier<'_> {
             return;
         };
         if timer.expire {
-            if self.now < message.expires && !planted(PlantedBug::ExpireEarly) {
+            if self.now < before.expires(&message) && !planted(PlantedBug::ExpireEarly) {
                 return;
             }
             self.record_expiry_events((id, &*before, &*message), None);
@@ -1727,7 +1732,7 @@ impl ShardApplier<'_> {
         };
         let item = Item {
             notice_sent: true,
-            timer: message.expires,
+            timer: before.expires(&message),
             ..(*before).clone()
         };
         let key = |at| TimerKey { at, item: id };
@@ -1786,7 +1791,7 @@ impl ShardApplier<'_> {
         message: &Message,
         admin: &AdminItemsCommand,
     ) -> AdminActionOutcome {
-        let item = before.clone();
+        let mut item = before.clone();
         let subject = (id, before, message);
         match (admin.action, &before.state) {
             (AdminAction::Hold, ItemState::Waiting { .. }) => {
@@ -1810,16 +1815,11 @@ impl ShardApplier<'_> {
                     &admin.actor,
                     &admin.reason,
                 );
-                self.requeue_or_apply_pending_action(
-                    id,
-                    before,
-                    Item {
-                        lost_attempts: 0,
-                        ..item
-                    },
-                    message,
-                    self.now,
-                );
+                item.lost_attempts = 0;
+                if self.supports_version(version::FULL_ACCOUNTING_VERSION) {
+                    item.end_hold(message, self.now);
+                }
+                self.requeue_or_apply_pending_action(id, before, item, message, self.now);
             }
             (AdminAction::Release, ItemState::Leased { .. })
                 if matches!(before.pending_action, Some(PendingAdminAction::Hold { .. })) =>

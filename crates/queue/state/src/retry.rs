@@ -242,6 +242,18 @@ pub fn decide_overdue_retry(
     schedule_retry_before(policy, history, now, end, delay, jitter)
 }
 
+/// Returns the time of one more attempt for mail whose first attempt came too late for a retry,
+/// because it waited for a pause or a limit. Greylisting defers every first attempt.
+pub fn second_attempt_time(
+    policy: &RetryPolicy,
+    history: AttemptHistory,
+    now: Timestamp,
+    jitter: f64,
+) -> Option<Timestamp> {
+    let is_first = history.attempts == 1 && history.unreached == 0;
+    is_first.then(|| now.plus_ms(policy.add_jitter(policy.min_delay_ms(history), jitter)))
+}
+
 /// Schedules a retry after `delay` or at `end`, or gives up if `end` is too close.
 fn schedule_retry_before(
     policy: &RetryPolicy,

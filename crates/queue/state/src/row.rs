@@ -40,7 +40,7 @@ pub struct Message {
     pub arrived: Timestamp,
     /// Cluster time of the Append.
     pub appended: Timestamp,
-    /// When any undelivered recipients fail.
+    /// When any undelivered recipients fail, unless their item was held: see [`Item::expires`].
     pub expires: Timestamp,
     /// When the delay notification is due.
     pub delay_notice_at: Option<Timestamp>,
@@ -154,9 +154,28 @@ pub struct Item {
     pub unreported: u32,
     /// Overrides the message's envelope sender in this item's SMTP transaction.
     pub return_path: Option<Arc<str>>,
+    /// When the current hold began. `None` if the item was held from the start, or before state
+    /// machine version 7.
+    pub held_since: Option<Timestamp>,
+    /// Total time in ms of the holds that have ended, which does not count toward the lifetime.
+    pub held_ms: u64,
 }
 
 impl Item {
+    /// Returns when the item's undelivered recipients fail.
+    pub fn expires(&self, message: &Message) -> Timestamp {
+        message.expires.plus_ms(self.held_ms)
+    }
+
+    /// Moves the item's expiry and delay notification by the length of the hold that ends at `now`.
+    pub(crate) fn end_hold(&mut self, message: &Message, now: Timestamp) {
+        // The lifetime of scheduled mail starts at its send time.
+        let since = self.held_since.take().unwrap_or_default();
+        let held_ms = now.0.saturating_sub(since.max(message.first_due()).0);
+        self.held_ms = self.held_ms.saturating_add(held_ms);
+        self.timer = self.timer.plus_ms(held_ms);
+    }
+
     /// Returns the address to send in MAIL FROM. Empty for the null path.
     pub fn envelope_sender<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
         self.return_path.as_ref().unwrap_or(&message.return_path)

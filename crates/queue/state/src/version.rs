@@ -18,7 +18,7 @@
 //! - Version 6: each shard remembers idempotency keys. A message may have a send time, labels and
 //!   its addresses before rewriting, an item its own envelope sender, and a result the address that
 //!   it was sent from.
-//! - Version 7: an item may start out failed.
+//! - Version 7: an item may start out failed. Time on hold extends an item's lifetime.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{PlantedBug, planted};

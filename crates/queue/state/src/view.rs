@@ -226,7 +226,7 @@ fn list_item_if_matching(
     }
     let until = |limit: Option<Timestamp>, time| limit.is_none_or(|limit| time <= limit);
     if !until(filter.arrived_until, message.arrived)
-        || !until(filter.expires_until, message.expires)
+        || !until(filter.expires_until, item.expires(&message))
         || !until(filter.send_at_until, Timestamp(message.send_at_ms()))
     {
         return None;

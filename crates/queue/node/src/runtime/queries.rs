@@ -247,7 +247,7 @@ fn item_summary(
         size: message.size,
         arrived_ms: message.arrived.0,
         due_ms: offset.to_wall_ms(Timestamp(due_ms)),
-        expires_ms: offset.to_wall_ms(message.expires),
+        expires_ms: offset.to_wall_ms(item.expires(message)),
         attempts: item.attempts,
         reason,
         recipients: Vec::new(),

@@ -85,13 +85,23 @@ impl LeaderHarness {
     pub(super) fn submit_deferral(
         &mut self,
         session: u64,
-        (item, token): (ItemId, LeaseToken),
+        handout: (ItemId, LeaseToken),
         code: u16,
     ) {
-        let result = queue::RecipientResult {
+        self.submit_result(session, handout, |result| result.code = code);
+    }
+
+    /// Like [`Self::submit_deferral`], with the result that `change` makes of that deferral.
+    pub(super) fn submit_result(
+        &mut self,
+        session: u64,
+        (item, token): (ItemId, LeaseToken),
+        change: impl FnOnce(&mut queue::RecipientResult),
+    ) {
+        let mut result = queue::RecipientResult {
             recipient: 0,
             verdict: queue::DeliveryVerdict::Deferred,
-            code,
+            code: 0,
             enhanced: "4.4.1".into(),
             text: "connection refused".into(),
             remote_host: "".into(),
@@ -108,6 +118,7 @@ impl LeaderHarness {
             suppressed: false,
             source_address: "".into(),
         };
+        change(&mut result);
         let settle = ItemDeliveryReport {
             item,
             token,
@@ -312,4 +323,78 @@ fn overdue_mail_does_not_block_other_timers() {
     harness.advance_with_keepalives(session, Duration::from_secs(70));
     let row = harness.rows.items().get(&late);
     assert!(row.is_some_and(|row| row.notice_sent));
+}
+
+impl LeaderHarness {
+    /// Gives new mail a lifetime of an hour, and retries it every five minutes.
+    fn shorten_lifetime(&mut self) {
+        self.leader.set_retry_policy(queue::retry::RetryPolicy {
+            lifetime_ms: 3_600_000,
+            max_delay_ms: 300_000,
+            jitter_percent: 0,
+            ..Default::default()
+        });
+    }
+
+    fn administer(&mut self, action: v1::AdminAction, item: ItemId) {
+        let request = v1::ActRequest {
+            action: action.into(),
+            items: vec![item_id_to_wire(item)],
+            ..Default::default()
+        };
+        self.with_context(|leader, cx| leader.propose_admin_action(0, &request, cx));
+        self.apply_proposals();
+    }
+
+    /// Greylists every attempt for up to `time`, and returns the minute of each.
+    fn greylist(&mut self, session: u64, item: ItemId, time: Duration) -> Vec<u64> {
+        let (since, mut minutes) = (self.now, Vec::new());
+        while self.is_queued(item) && self.now < since + time {
+            for handout in self.take_leased_items() {
+                minutes.push((self.now - since).as_secs() / 60);
+                self.submit_result(session, handout, |result| {
+                    (result.code, result.never_reached) = (451, false);
+                });
+                let credit = v1::Credit {
+                    items: 1,
+                    bytes: 1 << 10,
+                    ..Default::default()
+                };
+                self.streams.add_credit(1, &credit);
+            }
+            self.advance_with_keepalives(session, Duration::from_secs(1));
+        }
+        minutes
+    }
+}
+
+#[test]
+fn time_on_hold_does_not_count_toward_the_lifetime() {
+    let mut harness = LeaderHarness::new();
+    harness.shorten_lifetime();
+    let session = harness.open_session(1);
+    let item = harness.append_test_message(1);
+    assert_eq!(harness.greylist(session, item, 18 * MINUTE), [0, 5, 10, 15]);
+    for _ in 0..2 {
+        harness.administer(v1::AdminAction::Hold, item);
+        harness.advance_with_keepalives(session, 70 * MINUTE);
+        harness.administer(v1::AdminAction::Release, item);
+    }
+    let minutes = harness.greylist(session, item, WEEK);
+    assert_eq!(minutes, [0, 5, 10, 15, 20, 25, 30, 35, 40]);
+}
+
+#[test]
+fn a_first_attempt_after_the_lifetime_is_followed_by_a_second() {
+    let mut harness = LeaderHarness::new();
+    harness.shorten_lifetime();
+    let session = harness.open_session(1);
+    let item = harness.append_test_message(1);
+    // The delivery node keeps the item waiting, as it does for a rate limit.
+    harness.advance_with_keepalives(session, 8 * MINUTE);
+    let handout = harness.take_leased_items()[0];
+    harness.advance_with_keepalives(session, 55 * MINUTE);
+    harness.take_events();
+    harness.submit_result(session, handout, |result| result.never_reached = false);
+    assert_eq!(harness.greylist(session, item, WEEK), [5]);
 }

@@ -56,7 +56,10 @@ impl Row for Item {
         out.push(u8::from(self.notice_sent));
         put_time(out, self.timer);
         put_text(out, &self.reason);
-        if self.owner.is_none() && self.unreported == 0 && self.return_path.is_none() {
+        // Each version's fields follow those of the one before, and are left out if they are unused.
+        let has_version_7 = self.held_since.is_some() || self.held_ms > 0;
+        let has_version_6 = self.return_path.is_some() || has_version_7;
+        if self.owner.is_none() && self.unreported == 0 && !has_version_6 {
             return;
         }
         put_option(out, self.owner.as_deref(), |out, owner| {
@@ -65,8 +68,12 @@ impl Row for Item {
             }
         });
         put_varint(out, u64::from(self.unreported));
-        if self.return_path.is_some() {
+        if has_version_6 {
             put_option(out, self.return_path.as_ref(), |out, it| put_text(out, it));
+        }
+        if has_version_7 {
+            put_option(out, self.held_since.as_ref(), |out, at| put_time(out, *at));
+            put_varint(out, self.held_ms);
         }
     }
 
@@ -107,6 +114,8 @@ impl Row for Item {
             owner: None,
             unreported: 0,
             return_path: None,
+            held_since: None,
+            held_ms: 0,
         };
         if !from.is_at_end() {
             let next = |from: &mut ByteReader<'_>| from.str().map(intern::text);
@@ -122,6 +131,10 @@ impl Row for Item {
         }
         if !from.is_at_end() {
             item.return_path = read_option(from, |from| from.read_arc_str())?;
+        }
+        if !from.is_at_end() {
+            item.held_since = read_option(from, read_time)?;
+            item.held_ms = from.read_varint()?;
         }
         Some(item)
     }

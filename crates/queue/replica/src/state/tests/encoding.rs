@@ -147,6 +147,8 @@ fn arb_item_row() -> impl Strategy<Value = Item> {
                 }),
                 unreported,
                 return_path: notice_sent.then(|| to.clone()),
+                held_since: (n[0] % 3 == 0).then_some(Timestamp(timer)),
+                held_ms: u64::from(n[1] % 2 * n[2]),
             },
         )
 }
