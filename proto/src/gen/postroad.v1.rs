@@ -66,6 +66,9 @@ pub struct Event {
     /// In a list of events: `labels` is left out because an earlier event of the message has them.
     #[prost(bool, tag = "17")]
     pub repeats_labels: bool,
+    /// Whether the recipient is an archive that gets a copy.
+    #[prost(bool, tag = "18")]
+    pub is_archive: bool,
     #[prost(oneof = "event::Detail", tags = "20, 21, 22, 23, 24")]
     pub detail: ::core::option::Option<event::Detail>,
 }
@@ -353,6 +356,9 @@ pub struct ItemFacts {
     /// version 7.
     #[prost(message, optional, tag = "6")]
     pub failure: ::core::option::Option<ItemFailure>,
+    /// Whether this is an archive copy. Requires state machine version 7.
+    #[prost(bool, tag = "7")]
+    pub is_archive: bool,
 }
 /// Why the relay itself refuses the recipients of an item, in the form of an SMTP reply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1536,6 +1542,9 @@ pub struct HandoutMessage {
     /// Wall time for which the message was scheduled, or 0.
     #[prost(uint64, tag = "16")]
     pub send_at_ms: u64,
+    /// Whether the item is an archive copy.
+    #[prost(bool, tag = "17")]
+    pub is_archive: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandoutRecipient {

@@ -110,6 +110,7 @@ impl GeneratedMessage {
                 return_path: None,
                 original_recipients: Vec::new(),
                 failure: None,
+                is_archive: false,
             }],
             size: rng.random_range(2_000..60_000),
             digest: Digest::compute(b""),

@@ -98,6 +98,8 @@ pub(crate) struct MailTransaction {
     owns_return_path: bool,
     /// The combined DMARC verification modes (off, report or enforce) of the recipients' domains.
     verification_modes: RecipientDmarcModes,
+    /// The domains of other tenants that get an archive copy and enforce DMARC.
+    enforcing_archives: Vec<(message::Destination, RecipientDmarcModes)>,
     /// SPF, DKIM and DMARC verification in progress. Moved to the inspection plan when the content
     /// starts.
     verification: Option<Box<Verification>>,

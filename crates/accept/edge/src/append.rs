@@ -152,7 +152,7 @@ impl QueueAppender {
         self.queue.current_topology().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
     }
 
-    /// Returns whether the queue stores recipients that have already failed.
+    /// Returns whether the queue stores failed recipients and marks archive copies.
     pub fn supports_full_accounting(&self) -> bool {
         self.queue.current_topology().state_machine() >= proto::version::FULL_ACCOUNTING
     }
@@ -352,7 +352,7 @@ impl IncomingMessage {
             return AppendOutcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
         if !self.appender.supports_full_accounting() {
-            recipients.remove_failed_archive_copies();
+            recipients.unmark_archive_copies();
         }
         for recipient in recipients.iter_mut() {
             if self.suppresses_dsns {

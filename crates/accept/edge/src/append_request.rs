@@ -147,6 +147,7 @@ struct ItemKey<'a> {
     original_domain: Option<Destination>,
     /// The code and text of the failure.
     failure: Option<(u16, &'a str)>,
+    is_archive: bool,
 }
 
 impl<'a> ItemKey<'a> {
@@ -157,6 +158,7 @@ impl<'a> ItemKey<'a> {
             return_path: recipient.return_path.as_ref(),
             original_domain: recipient.original.as_ref().map(Mailbox::destination),
             failure: (recipient.failure.as_ref()).map(|reply| (reply.code, &*reply.text)),
+            is_archive: recipient.is_archive,
         }
     }
 }
@@ -324,6 +326,7 @@ fn group_recipients_into_items(recipients: &[QueuedRecipient]) -> Vec<ItemFacts>
                     hold: key.admission.hold.as_deref().unwrap_or_default().into(),
                     return_path: key.return_path.map(ToString::to_string),
                     failure: recipient.failure.as_ref().map(failure_from_reply),
+                    is_archive: key.is_archive,
                 });
                 open.insert(key, items.len() - 1);
             }

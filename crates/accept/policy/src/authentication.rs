@@ -13,6 +13,8 @@ pub struct RecipientDmarcModes {
     needs_verification: bool,
     /// Whether all inbound recipients enforce DMARC. `None` if there are none.
     enforces_dmarc: Option<bool>,
+    /// The domain of an archive has verification enabled.
+    archive_needs_verification: bool,
 }
 
 impl RecipientDmarcModes {
@@ -44,9 +46,19 @@ impl RecipientDmarcModes {
         }
     }
 
+    /// Adds the modes of an archive's domain. The results then concern only the archive's copy.
+    pub fn add_archive(&mut self, archive: RecipientDmarcModes) {
+        self.archive_needs_verification |= archive.needs_verification;
+    }
+
     /// Returns true if the message should be verified.
     pub fn needs_verification(self) -> bool {
-        self.needs_verification
+        self.needs_verification || self.archive_needs_verification
+    }
+
+    /// Returns true if the message is verified only because an archive's domain asks for it.
+    pub fn is_only_for_archive(self) -> bool {
+        self.archive_needs_verification && !self.needs_verification
     }
 
     /// Returns true if there is an inbound recipient and all inbound recipients enforce DMARC.

@@ -34,6 +34,8 @@ pub struct Expansion {
     pub is_feedback: bool,
     /// One address for each further inbound domain that the aliases lead to.
     pub inbound_targets: Vec<Mailbox>,
+    /// One address for each inbound domain of another tenant that an archive copy goes to.
+    pub foreign_archives: Vec<Mailbox>,
     /// Addresses to ask these servers about. Pass a refused one to [`Expansion::fail`].
     pub call_forwards: Vec<(Mailbox, Arc<[Target]>)>,
     /// The targets that are queued as failed, each with the reason for the log.
@@ -50,6 +52,7 @@ impl Expansion {
             address,
             is_feedback: false,
             inbound_targets: Vec::new(),
+            foreign_archives: Vec::new(),
             call_forwards: Vec::new(),
             refused: Vec::new(),
             unchanged: None,
@@ -451,8 +454,10 @@ impl<'a> AliasWalk<'a> {
             self.note_archive(inbound, &mailbox, owner);
             // A tenant's own archive takes forgeries too. Another tenant's domain verifies the
             // copy like any mail from outside.
-            if !self.is_archive || is_foreign {
+            if !self.is_archive {
                 self.expansion.inbound_targets.push(mailbox.clone());
+            } else if is_foreign {
+                self.expansion.foreign_archives.push(mailbox.clone());
             }
         }
         match step {

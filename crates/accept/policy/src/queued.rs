@@ -239,13 +239,12 @@ impl QueuedRecipients {
         true
     }
 
-    /// Removes the archive copies that have failed, for a queue that cannot record them.
-    pub fn remove_failed_archive_copies(&mut self) {
-        let is_failed = |one: &QueuedRecipient| one.is_archive && one.failure.is_some();
-        if self.queued.iter().any(is_failed) {
-            self.queued.retain(|one| !is_failed(one));
-            self.index = None;
-        }
+    /// Prepares the list for a queue that knows no archive copies. They become ordinary recipients,
+    /// and those that have failed are removed.
+    pub fn unmark_archive_copies(&mut self) {
+        (self.queued).retain(|one| !one.is_archive || one.failure.is_none());
+        self.iter_mut().for_each(|one| one.is_archive = false);
+        self.index = None;
     }
 
     /// Returns the number of recipients that count against the submitter's hourly limit.
@@ -253,6 +252,21 @@ impl QueuedRecipients {
         match self.index {
             Some(_) => hourly_count(&self.queued),
             None => self.queued.len(),
+        }
+    }
+
+    /// Returns the admissions of the recipients other than archives.
+    pub fn admissions(&self) -> impl Iterator<Item = &RecipientAdmission> {
+        let recipients = self.queued.iter().filter(|one| !one.is_archive);
+        recipients.map(|one| &one.admission)
+    }
+
+    /// Fails the archive copies that go into the inbound domain `domain`.
+    pub fn fail_archive_copies_to(&mut self, domain: &Destination, reply: &Reply) {
+        for copy in self.queued.iter_mut().filter(|one| one.is_archive) {
+            if copy.accepted_address().destination() == *domain {
+                copy.failure.get_or_insert_with(|| reply.clone());
+            }
         }
     }
 
@@ -301,14 +315,14 @@ impl QueuedRecipients {
     }
 }
 
-/// Counts recipients for the submitter's hourly limit. Another tenant's alias counts once and its
-/// archive not at all, or that tenant could use up the limit.
+/// Counts recipients for the submitter's hourly limit. Another tenant's alias counts once, or that
+/// tenant could use up the limit. Archive copies do not count.
 pub fn hourly_count<'a>(recipients: impl IntoIterator<Item = &'a QueuedRecipient>) -> usize {
     // The targets of one alias are adjacent.
     let mut previous_alias = None;
     let counts = |one: &&'a QueuedRecipient| {
         let is_own = one.admission.principal.is_some() || one.forwarded_by.is_none();
-        is_own || (!one.is_archive && previous_alias.replace(&one.original) != Some(&one.original))
+        !one.is_archive && (is_own || previous_alias.replace(&one.original) != Some(&one.original))
     };
     recipients.into_iter().filter(counts).count()
 }

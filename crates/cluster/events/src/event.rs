@@ -91,6 +91,8 @@ pub struct Event {
     pub original_sender: Arc<str>,
     /// The recipient as the client gave it. Empty unless it was rewritten.
     pub original_recipient: Arc<str>,
+    /// The recipient is an archive. Its copy counts in no report or rate.
+    pub is_archive: bool,
     /// Kind-specific details.
     pub detail: EventDetail,
 }

@@ -45,7 +45,7 @@ mod tests {
             "id": "0-0-0", "kind": "relayed", "time": "1970-01-01T00:00:01.000Z", "final": true,
             "message": "0".repeat(26), "item": 0, "message_id": null, "recipient": "bob@else.example",
             "sender": "", "tenant": "", "class": "", "accepted_at": null, "node": null,
-            "original_sender": null, "original_recipient": null, "send_at": null, "subject": null,
+            "original_sender": null, "original_recipient": null, "is_archive": false, "send_at": null, "subject": null,
             "tags": [], "metadata": {},
         });
         let attempt = json!({

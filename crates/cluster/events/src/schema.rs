@@ -29,6 +29,7 @@ impl Serialize for Event {
             map.serialize_entry("accepted_at", &time_from_unix_ms(self.accepted_ms))?;
             map.serialize_entry("node", &non_empty(&self.node))?;
             map.serialize_entry("original_recipient", &non_empty(&self.original_recipient))?;
+            map.serialize_entry("is_archive", &self.is_archive)?;
             SendOptionsJson::new(
                 self.labels.as_deref(),
                 self.send_at_ms,

@@ -130,6 +130,7 @@ impl Event {
             send_at_ms: self.send_at_ms,
             original_sender: (*self.original_sender).to_owned(),
             original_recipient: (*self.original_recipient).to_owned(),
+            is_archive: self.is_archive,
             detail,
         }
     }
@@ -198,6 +199,7 @@ impl TryFrom<v1::Event> for Event {
             send_at_ms: event.send_at_ms,
             original_sender: event.original_sender.into(),
             original_recipient: event.original_recipient.into(),
+            is_archive: event.is_archive,
             detail,
         })
     }

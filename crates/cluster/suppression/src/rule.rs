@@ -61,7 +61,8 @@ pub(crate) fn candidate_entry_for_event(
     event: &Event,
     settings: SuppressionSettings,
 ) -> Option<SuppressionEntry> {
-    if !settings.automatic {
+    // One refusal by an archive must not stop all later copies.
+    if !settings.automatic || event.is_archive {
         return None;
     }
     let unknown = Some(Reason::UnknownRecipient);

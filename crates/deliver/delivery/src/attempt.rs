@@ -123,6 +123,13 @@ impl DeliveryItem {
         message.is_some_and(|message| message.has_principal || message.is_report)
     }
 
+    /// Returns whether the item is mail that the relay itself added, which a used-up warm-up
+    /// allowance must not stop and which takes nothing from the tenants' allowance.
+    pub(crate) fn is_exempt_from_warm_up(&self) -> bool {
+        let message = self.handout.message.as_ref();
+        message.is_some_and(|message| message.is_archive)
+    }
+
     /// Returns the tenant that owns the message.
     pub(crate) fn tenant(&self) -> &str {
         let message = self.handout.message.as_ref();

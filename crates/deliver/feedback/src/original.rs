@@ -23,6 +23,8 @@ pub(crate) const RECIPIENT_EVENT_KINDS: [EventKind; 5] = [
 pub(crate) struct OriginalEnvelope {
     /// The envelope sender; `None` if the history does not have the item.
     pub(crate) sender: Option<Mailbox>,
+    /// Whether the item is an archive copy.
+    pub(crate) is_archive: bool,
     /// The last event of each recipient who may have got the message, by lower-case address.
     recipients: BTreeMap<String, Event>,
     /// Whether the history has the `Accepted` events, which list every recipient.
@@ -38,6 +40,7 @@ impl OriginalEnvelope {
                 continue;
             }
             original.sender = Mailbox::parse(&event.sender, true).ok();
+            original.is_archive = event.is_archive;
             original.has_all_recipients |= event.kind == EventKind::Accepted;
             let address = event.recipient.to_lowercase();
             match event.kind {

@@ -142,6 +142,12 @@ impl ReturnPathService {
             increment_outcome_metric(outcome);
             return Ok(FeedbackDisposition::Consume("recorded as a complaint"));
         }
+        if original.is_archive {
+            increment_outcome_metric(outcome);
+            return Ok(FeedbackDisposition::Consume(
+                "recorded for an archive copy, which never bounces",
+            ));
+        }
         let quoted = || {
             mentioned_addresses(incoming.content)
                 .into_iter()

@@ -43,6 +43,7 @@ impl Tally {
     ) -> Vec<Sender> {
         // Mail to the relay's own domains, or redirected mail, never reaches a mailbox provider.
         let counts = counts_of_event(event)
+            .filter(|_| !event.is_archive)
             .filter(|_| suppression::may_auto_suppress(catalog, &event.recipient));
         let Some(counts) = counts else {
             return Vec::new();
@@ -195,6 +196,16 @@ mod tests {
         let mut lines: Vec<String> = senders.iter().filter_map(line).collect();
         lines.sort();
         lines
+    }
+
+    #[test]
+    fn archive_copies_count_neither_as_recipients_nor_as_bounces() {
+        let relayed = event(EventKind::Relayed, "copy@a.example", Reason::Other, "");
+        let copies = [relayed, bounce("copy@a.example")].map(|event| Event {
+            is_archive: true,
+            ..event
+        });
+        assert_eq!(count(0, WEB, copies.into()), [""; 0]);
     }
 
     #[test]

@@ -1205,6 +1205,7 @@ impl Leader {
                 arrived_ms: message.arrived.0,
                 has_principal,
                 is_report: message.is_dsn,
+                is_archive: row.is_archive,
                 head: head.map(Into::into),
                 dsn: dsn.map(Into::into),
                 send_at_ms: message.send_at_ms(),

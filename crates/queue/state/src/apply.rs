@@ -431,6 +431,7 @@ impl ShardApplier<'_> {
             return_path: facts.return_path.clone(),
             held_since: None,
             held_ms: 0,
+            is_archive: facts.is_archive,
         };
         self.record_accepted_events((id, &item, message), facts);
         let granted = grant.map(|grant| (grant, item.lane_key(message)));
@@ -789,7 +790,10 @@ impl ShardApplier<'_> {
         let Some(row) = self.rows.messages().get(&id.message) else {
             return;
         };
-        let outcome = row.outcome.max(outcome);
+        let outcome = match item.is_archive {
+            true => row.outcome,
+            false => row.outcome.max(outcome),
+        };
         if row.items_left <= 1 {
             return self.finish_message(id.message, &row, outcome);
         }
@@ -1220,7 +1224,7 @@ impl ShardApplier<'_> {
             };
             self.end_or_await_dsn(id, before, item, message, outcome);
         } else {
-            if failed_now {
+            if failed_now && !item.is_archive {
                 self.mark_message_failed(id, message);
             }
             let more = item.unreported - before.unreported;
@@ -2188,6 +2192,7 @@ impl ShardApplier<'_> {
             labels: annotations.labels,
             original_sender: annotations.original_sender,
             original_recipient: original_recipient.cloned().unwrap_or_default(),
+            is_archive: item.is_archive,
             node,
             detail,
         });

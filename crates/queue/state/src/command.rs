@@ -214,6 +214,8 @@ pub struct ItemEnvelope {
     /// If set, the recipients have already failed and get no attempt. Requires state machine
     /// version 7.
     pub failure: Option<Arc<ItemFailure>>,
+    /// Whether the item is an archive copy. Requires state machine version 7.
+    pub is_archive: bool,
 }
 
 /// Why the relay itself refuses the recipients of an item, in the form of an SMTP reply.
@@ -265,6 +267,7 @@ impl ItemEnvelope {
             return_path: None,
             original_recipients: Vec::new(),
             failure: None,
+            is_archive: false,
         }
     }
 

@@ -159,6 +159,8 @@ pub struct Item {
     pub held_since: Option<Timestamp>,
     /// Total time in ms of the holds that have ended, which does not count toward the lifetime.
     pub held_ms: u64,
+    /// Whether the item is an archive copy, whose outcome is not the message's.
+    pub is_archive: bool,
 }
 
 impl Item {

@@ -18,7 +18,8 @@
 //! - Version 6: each shard remembers idempotency keys. A message may have a send time, labels and
 //!   its addresses before rewriting, an item its own envelope sender, and a result the address that
 //!   it was sent from.
-//! - Version 7: an item may start out failed. Time on hold extends an item's lifetime.
+//! - Version 7: an item may start out failed, and may be an archive copy. Time on hold extends an
+//!   item's lifetime.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{PlantedBug, planted};
@@ -91,7 +92,11 @@ impl MessageEnvelope {
         let is_rewritten = |item: &ItemEnvelope| {
             item.return_path.is_some() || !item.original_recipients.is_empty()
         };
-        if self.items.iter().any(|item| item.failure.is_some()) {
+        if self
+            .items
+            .iter()
+            .any(|item| item.failure.is_some() || item.is_archive)
+        {
             FULL_ACCOUNTING_VERSION
         } else if self.options != SendOptions::default() || self.items.iter().any(is_rewritten) {
             SEND_OPTIONS_VERSION

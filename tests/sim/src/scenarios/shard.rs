@@ -309,6 +309,7 @@ pub fn sample_envelope(items: usize, recipients: usize) -> MessageEnvelope {
             return_path: None,
             original_recipients: Vec::new(),
             failure: None,
+            is_archive: false,
         }
     };
     MessageEnvelope {

@@ -226,15 +226,22 @@ impl MailClient {
             record_verification_results(&results, findings);
             enforce_dmarc(transaction.verification_modes, &results)
                 .map_err(|reply| NotQueuedReason::Refused(reply, "dmarc"))?;
-            // Suppress DSNs to a return path that is probably forged. One that passes SPF is
-            // genuine, even if DMARC fails for the From domain.
-            let spf = results.spf().outcome;
-            let is_proven = spf == Outcome::Pass || transaction.owns_return_path;
-            if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
-                incoming.suppress_dsns();
+            for (domain, modes) in &transaction.enforcing_archives {
+                if let Err(reply) = enforce_dmarc(*modes, &results) {
+                    (transaction.recipients).fail_archive_copies_to(domain, &reply);
+                }
             }
             fields.insert_str(0, &results.to_header_field(&plan.authserv_id));
-            transaction.unproven_authors = UnprovenAuthors::new(results.dmarc);
+            if !transaction.verification_modes.is_only_for_archive() {
+                // Suppress DSNs to a return path that is probably forged. One that passes SPF is
+                // genuine, even if DMARC fails for the From domain.
+                let spf = results.spf().outcome;
+                let is_proven = spf == Outcome::Pass || transaction.owns_return_path;
+                if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
+                    incoming.suppress_dsns();
+                }
+                transaction.unproven_authors = UnprovenAuthors::new(results.dmarc);
+            }
         }
         // Take the content but keep `held` alive, so that the content counts against the memory
         // budget until it has been forwarded to the queue.

@@ -221,7 +221,7 @@ impl MailClient {
         }
         // The timer starts here, because DNS lookups and milters have their own metrics.
         let began = Instant::now();
-        let admissions = transaction.recipients.iter().map(|it| &it.admission);
+        let admissions = transaction.recipients.admissions();
         let priority = policy::effective_priority(transaction.priority, admissions);
         transaction.priority = priority;
         // The message may be queued even if this future is dropped.
@@ -247,15 +247,19 @@ impl MailClient {
         let recipients = &transaction.recipients;
         let has_return_paths = recipients.iter().any(|it| it.return_path.is_some());
         let has_originals = recipients.iter().any(|it| it.original.is_some());
+        // Verification may have failed an archive copy, whose reply takes space.
+        let has_failures = recipients.iter().any(|it| it.failure.is_some());
+        if (has_return_paths || has_failures)
+            && !transaction.recipient_budget.try_replace(recipients)
+        {
+            return Err(Refusal::too_many_recipients());
+        }
         if !has_return_paths && !has_originals && transaction.rewritten_sender.is_none() {
             return Ok(());
         }
         let stores_rewriting = self.wait_for_rewrite_support().boxed().await?;
         if has_return_paths && !stores_rewriting {
             return Err(upgrade_needed());
-        }
-        if has_return_paths && !transaction.recipient_budget.try_replace(recipients) {
-            return Err(Refusal::too_many_recipients());
         }
         let original = incoming.replace_sender(transaction.queued_sender());
         if stores_rewriting {

@@ -119,6 +119,7 @@ impl MailClient {
     ) -> PolicyResult {
         let (address, is_feedback) = (expansion.address.clone(), expansion.is_feedback);
         let inbound_targets = std::mem::take(&mut expansion.inbound_targets);
+        let foreign_archives = std::mem::take(&mut expansion.foreign_archives);
         self.queue_recipients(transaction, expansion)?;
         transaction.accepted_count += 1;
         transaction.is_feedback |= is_feedback;
@@ -130,6 +131,15 @@ impl MailClient {
             std::mem::take(&mut transaction.verification_modes)
         });
         modes.add_alias(own, targets);
+        for archive in foreign_archives {
+            self.begin_spf_dkim_dmarc_checks(transaction, &archive, helo);
+            let of_archive = std::mem::take(&mut transaction.verification_modes);
+            modes.add_archive(of_archive);
+            let entry = (archive.destination(), of_archive);
+            if of_archive.enforces_dmarc() && !transaction.enforcing_archives.contains(&entry) {
+                transaction.enforcing_archives.push(entry);
+            }
+        }
         transaction.verification_modes = modes;
         Ok(())
     }

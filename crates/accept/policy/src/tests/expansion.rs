@@ -346,7 +346,38 @@ fn an_archive_in_another_tenants_domain_is_verified() {
             ("b", "domain: bank.example, inbound: {}"),
         ]);
         let expansion = expand(&catalog, SHOP, "x@else.example", "").unwrap();
-        let is_target = expansion.inbound_targets.contains(&mailbox(archive));
+        let is_target = expansion.foreign_archives.contains(&mailbox(archive));
         assert_eq!(is_target, is_verified, "{archive}");
     }
+}
+
+#[test]
+fn archive_copies_change_neither_the_hourly_count_nor_the_priority() {
+    let catalog = shop_with(
+        "entries: [{name: x, to: [y]}]",
+        "archive: teller@bank.example",
+    );
+    let mut list = QueuedRecipients::default();
+    list.add(
+        expand(
+            &catalog,
+            ("10.1.0.1", "x@mail.example"),
+            "ann@shop.example",
+            "",
+        )
+        .unwrap(),
+    );
+    assert_eq!(
+        describe(list.iter()),
+        "ann@shop.example a*, out@vault.example a*, teller@bank.example b"
+    );
+    assert_eq!(list.hourly_count(), 1);
+    assert_eq!(effective_priority(5, list.admissions()), 5);
+
+    let bank = mailbox("teller@bank.example").destination();
+    list.fail_archive_copies_to(&bank, &Reply::dmarc_rejected());
+    assert_eq!(
+        describe(list.iter()),
+        "ann@shop.example a*, out@vault.example a*, teller@bank.example b failed"
+    );
 }

@@ -139,8 +139,11 @@ impl EventCounts {
         kinds.iter().copied().fold(0, u64::saturating_add)
     }
 
-    /// Counts one event.
+    /// Counts one event, unless it is about an archive copy.
     pub fn count_event(&mut self, event: &Event) {
+        if event.is_archive {
+            return;
+        }
         let (reason, corrects) = match &event.detail {
             EventDetail::Attempt(attempt) => (attempt.reason, attempt.supersedes_failure),
             _ => (None, false),

@@ -28,6 +28,7 @@ pub(crate) fn may_need_links(catalog: &Catalog, work: &DeliveryItem) -> bool {
     work.handout.message.as_ref().is_some_and(|message| {
         message.has_principal
             && !message.is_report
+            && !message.is_archive
             && catalog.class_has_unsubscribe_links(&message.tenant, &message.class)
     })
 }

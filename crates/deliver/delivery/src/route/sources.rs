@@ -109,6 +109,17 @@ pub(crate) fn register_source_gauge(address: IpAddr) {
 /// The next hop that can send soonest or, if none can, the reason why each source address cannot.
 type Choice = Result<(Arc<NextHopQueue>, Readiness), Vec<v1::Constraint>>;
 
+/// How to search a pool's addresses.
+#[derive(Clone, Copy, Default)]
+struct SourceSearch<'a> {
+    /// The index at which the search starts, so that this address wins if it is ready.
+    first: usize,
+    /// Addresses that are not considered.
+    skipped: &'a [IpAddr],
+    /// An address whose warm-up allowance is used up is considered too.
+    ignores_warm_up: bool,
+}
+
 impl NextHopDispatcher {
     /// Returns why a next hop's address cannot send mail with this destination, tenant and class.
     pub(crate) fn source_obstacle(
@@ -117,14 +128,21 @@ impl NextHopDispatcher {
         mail: (&str, &str, &str),
         now: Instant,
     ) -> Option<v1::Constraint> {
-        let source = next_hop.source.as_ref()?;
-        next_hop
-            .pause_or_backoff(mail, now)
-            .or_else(|| self.sources.outage(source.address))
+        self.obstacle_besides_warm_up(next_hop, mail, now)
             .or_else(|| {
                 let allowance = self.next_hops.limits.warm_ups.for_next_hop(next_hop)?;
                 allowance.constraint(now)
             })
+    }
+
+    fn obstacle_besides_warm_up(
+        &self,
+        next_hop: &NextHopQueue,
+        mail: (&str, &str, &str),
+        now: Instant,
+    ) -> Option<v1::Constraint> {
+        let source = next_hop.source.as_ref()?;
+        (next_hop.pause_or_backoff(mail, now)).or_else(|| self.sources.outage(source.address))
     }
 
     /// Returns the addresses from which mail on this route is sent, or `None` if the operating
@@ -138,14 +156,17 @@ impl NextHopDispatcher {
         next_hop.source.is_some() && self.configured.sources().is_some_and(|all| all.len() > 1)
     }
 
-    /// Chooses among the addresses other than `skipped` for mail with this destination, tenant and
-    /// class. The search starts at the index `first`, so that address wins if it is ready.
+    /// Chooses the address for mail with this destination, tenant and class.
     fn choose_source(
         &self,
         via: &RouteKey,
         sources: &[Arc<SourceAddress>],
         mail: (&str, &str, &str),
-        (first, skipped): (usize, &[IpAddr]),
+        SourceSearch {
+            first,
+            skipped,
+            ignores_warm_up,
+        }: SourceSearch<'_>,
     ) -> Choice {
         let is_smart_host = !via.is_by_mx();
         let first = if is_smart_host { 0 } else { first };
@@ -154,7 +175,11 @@ impl NextHopDispatcher {
         let (mut best, mut obstacles, now) = (None, Vec::new(), now());
         for source in in_turn.filter(|source| !skipped.contains(&source.address)) {
             let next_hop = self.next_hops.get_with_source(via, Some(source));
-            if let Some(mut obstacle) = self.source_obstacle(&next_hop, mail, now) {
+            let obstacle = match ignores_warm_up {
+                true => self.obstacle_besides_warm_up(&next_hop, mail, now),
+                false => self.source_obstacle(&next_hop, mail, now),
+            };
+            if let Some(mut obstacle) = obstacle {
                 obstacle.text = format!("{}: {}", source.address, obstacle.text);
                 obstacles.push(obstacle);
                 continue;
@@ -180,8 +205,12 @@ impl NextHopDispatcher {
         sources: &[Arc<SourceAddress>],
         skipped: &[IpAddr],
     ) -> Choice {
-        let first = crc32c::crc32c(&work.item.message.to_bytes()) as usize;
-        self.choose_source(via, sources, work.lane_names(), (first, skipped))
+        let search = SourceSearch {
+            first: crc32c::crc32c(&work.item.message.to_bytes()) as usize,
+            skipped,
+            ignores_warm_up: work.is_exempt_from_warm_up(),
+        };
+        self.choose_source(via, sources, work.lane_names(), search)
     }
 
     /// Enqueues an item at the address that can send it soonest. An address that has failed in this
@@ -274,7 +303,10 @@ impl NextHopDispatcher {
             let mail = (&*lane.destination, &*lane.tenant, &*lane.class);
             let is_blocked = |(via, until): &(RouteKey, Instant)| {
                 let sources = self.sources_for(via).filter(|_| now() < *until);
-                sources.is_some_and(|all| self.choose_source(via, &all, mail, (0, &[])).is_err())
+                sources.is_some_and(|all| {
+                    self.choose_source(via, &all, mail, SourceSearch::default())
+                        .is_err()
+                })
             };
             if waiting.lanes.get(&lane).is_some_and(is_blocked) {
                 kept += 1;
@@ -308,7 +340,9 @@ impl NextHopDispatcher {
             let mail = (destination.as_str(), tenant.as_str(), class.as_str());
             if self.source_obstacle(next_hop, mail, now).is_some() {
                 blocked.insert(mail);
-            } else if is_slow && faster(self.choose_source(via, &sources, mail, (0, &[]))).is_some()
+            } else if is_slow
+                && faster(self.choose_source(via, &sources, mail, SourceSearch::default()))
+                    .is_some()
             {
                 delayed.insert(mail);
             }
@@ -370,7 +404,8 @@ impl NextHopDispatcher {
         // A full next hop would return the item to the queue without counting an attempt. If this
         // address can still send, it would get the item again and be rejected in a loop.
         if matches!(readiness, Readiness::Full { .. })
-            && (self.source_obstacle(next_hop, work.lane_names(), now())).is_none()
+            && (work.is_exempt_from_warm_up()
+                || (self.source_obstacle(next_hop, work.lane_names(), now())).is_none())
         {
             return Some(work);
         }

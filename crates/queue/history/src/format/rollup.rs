@@ -140,6 +140,9 @@ pub fn keys_by_index<K>(known: HashMap<K, u32, RandomState>) -> Vec<K> {
 
 impl<'a> RollupBuilder<'a> {
     pub fn count_event_row(&mut self, row: &EventRow<'a>) {
+        if row.is_archive() {
+            return;
+        }
         let domain = intern_key(&mut self.domains, lowercase_domain(row));
         let label = intern_key(&mut self.labels, TenantClassHour::of_row(row));
         if let Some(counter) = row.report_counter() {

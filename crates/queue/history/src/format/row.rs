@@ -49,6 +49,7 @@ const SMART_HOST_FLAG: u64 = 8;
 const AMBIGUOUS_RESULT_FLAG: u64 = 16;
 const SUPERSEDES_FAILURE_FLAG: u64 = 32;
 const IS_DSN_FLAG: u64 = 64;
+const IS_ARCHIVE_FLAG: u64 = 128;
 
 /// One mail event in flat form, as arrays of numbers and borrowed texts. Gap markers are never
 /// stored in this form.
@@ -162,6 +163,9 @@ impl<'a> EventRow<'a> {
         ];
         row.numbers[..DETAIL_FLAGS_FIELD].copy_from_slice(&common);
         row.numbers[DETAIL_FLAGS_FIELD..].copy_from_slice(&numbers);
+        if event.is_archive {
+            row.numbers[DETAIL_FLAGS_FIELD] |= IS_ARCHIVE_FLAG;
+        }
         (
             row.texts[RECIPIENT_LOCAL_PART_FIELD],
             row.texts[RECIPIENT_DOMAIN_FIELD],
@@ -198,6 +202,7 @@ impl<'a> EventRow<'a> {
             send_at_ms: self.extras.send_at_ms,
             original_sender: to_arc_str_lossy(self.extras.texts[ORIGINAL_SENDER_FIELD]),
             original_recipient: to_arc_str_lossy(self.extras.texts[ORIGINAL_RECIPIENT_FIELD]),
+            is_archive: self.is_archive(),
             detail: self.decode_detail(),
         }
     }
@@ -263,6 +268,11 @@ impl<'a> EventRow<'a> {
 
     pub fn supersedes_failure(&self) -> bool {
         self.numbers[DETAIL_FLAGS_FIELD] & SUPERSEDES_FAILURE_FLAG != 0
+    }
+
+    /// Returns true for an event about an archive copy, which reports do not count.
+    pub fn is_archive(&self) -> bool {
+        self.numbers[DETAIL_FLAGS_FIELD] & IS_ARCHIVE_FLAG != 0
     }
 
     pub fn report_counter(&self) -> Option<CounterId> {

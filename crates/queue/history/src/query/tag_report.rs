@@ -65,6 +65,9 @@ fn get_or_default<'m, T: Default>(map: &'m mut MapByText<T>, key: &[u8]) -> &'m 
 }
 
 fn count_row(counts: &mut EventCounts, row: &EventRow<'_>) {
+    if row.is_archive() {
+        return;
+    }
     if let Some(counter) = row.report_counter() {
         counts.increment_counter(counter, 1);
     }

@@ -246,6 +246,7 @@ fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
             return_path: None,
             original_recipients: Vec::new(),
             failure: None,
+            is_archive: false,
         }],
         size: body.len() as u64,
         digest: message::Digest::compute(body),

@@ -86,7 +86,8 @@ impl ConnectionWorker {
         mut work: DeliveryItem,
         is_taken_early: bool,
     ) -> Option<(DeliveryItem, Option<WarmUpCharge>)> {
-        let Some(allowance) = self.warm_up_allowance() else {
+        let allowance = self.warm_up_allowance();
+        let Some(allowance) = allowance.filter(|_| !work.is_exempt_from_warm_up()) else {
             return Some((work, None));
         };
         let wanted = u32::try_from(work.next_recipient_batch(hop).len()).unwrap_or(u32::MAX);

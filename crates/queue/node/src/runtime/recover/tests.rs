@@ -87,6 +87,7 @@ fn sample_append_entry(index: u64) -> LogEntry {
         return_path: None,
         original_recipients: Vec::new(),
         failure: None,
+        is_archive: false,
     }];
     let facts = MessageEnvelope {
         message: Ulid::from_bytes(u128::from(index).to_be_bytes()),

@@ -57,7 +57,7 @@ impl Row for Item {
         put_time(out, self.timer);
         put_text(out, &self.reason);
         // Each version's fields follow those of the one before, and are left out if they are unused.
-        let has_version_7 = self.held_since.is_some() || self.held_ms > 0;
+        let has_version_7 = self.held_since.is_some() || self.held_ms > 0 || self.is_archive;
         let has_version_6 = self.return_path.is_some() || has_version_7;
         if self.owner.is_none() && self.unreported == 0 && !has_version_6 {
             return;
@@ -74,6 +74,7 @@ impl Row for Item {
         if has_version_7 {
             put_option(out, self.held_since.as_ref(), |out, at| put_time(out, *at));
             put_varint(out, self.held_ms);
+            out.push(u8::from(self.is_archive));
         }
     }
 
@@ -116,6 +117,7 @@ impl Row for Item {
             return_path: None,
             held_since: None,
             held_ms: 0,
+            is_archive: false,
         };
         if !from.is_at_end() {
             let next = |from: &mut ByteReader<'_>| from.str().map(intern::text);
@@ -135,6 +137,7 @@ impl Row for Item {
         if !from.is_at_end() {
             item.held_since = read_option(from, read_time)?;
             item.held_ms = from.read_varint()?;
+            item.is_archive = from.read_bool()?;
         }
         Some(item)
     }

@@ -149,6 +149,7 @@ fn arb_item_row() -> impl Strategy<Value = Item> {
                 return_path: notice_sent.then(|| to.clone()),
                 held_since: (n[0] % 3 == 0).then_some(Timestamp(timer)),
                 held_ms: u64::from(n[1] % 2 * n[2]),
+                is_archive: n[3] % 3 == 0,
             },
         )
 }

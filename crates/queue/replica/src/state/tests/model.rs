@@ -82,6 +82,7 @@ pub(super) fn sample_envelope(m: u8, items: u8, chunks: u32) -> MessageEnvelope 
         return_path: None,
         original_recipients: Vec::new(),
         failure: None,
+        is_archive: false,
     };
     MessageEnvelope {
         message: message_id(m),

@@ -210,6 +210,7 @@ fn decode_item_envelope(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
         return_path: it.return_path.map(Into::into),
         original_recipients,
         failure: it.failure.map(decode_item_failure).transpose()?,
+        is_archive: it.is_archive,
     })
 }
 

@@ -93,6 +93,7 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
                         .collect(),
                     recipients,
                     failure: None,
+                    is_archive: false,
                 };
                 let labels = events::EventLabels::new(["tag"], [("key", "value")], "Subject");
                 let annotations = Arc::new(queue::Annotations {

@@ -158,6 +158,7 @@ fn encode_item_envelope(it: &queue::ItemEnvelope) -> v1::ItemFacts {
             enhanced: failure.enhanced.to_string(),
             text: failure.text.to_string(),
         }),
+        is_archive: it.is_archive,
     }
 }
 

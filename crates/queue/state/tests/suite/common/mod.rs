@@ -30,6 +30,7 @@ pub fn sample_envelope(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
         return_path: None,
         original_recipients: Vec::new(),
         failure: None,
+        is_archive: false,
     };
     MessageEnvelope {
         message: id,
