@@ -1,9 +1,9 @@
 //! Feeds a queue node its part of the config: retry times, history and suppression settings, DSN
-//! sender domains, and address logging.
+//! sender domains and routes, and address logging.
 
 use std::sync::Arc;
 
-use message::AddressDetail;
+use message::{AddressDetail, Domain};
 use queue::retry::RetryPolicy;
 use queue_node::{DsnSettings, HistoryRetentionSettings};
 use resource::{Catalog, DsnSenderDomains, ProcessHostnames};
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config_watch::{CatalogReceiver, report_files, watch_queue_config};
 use crate::resource_dir::WatchedDir;
+use crate::role::own_mail::{CatalogRouter, RoutingState};
 
 /// The source of a queue node's config, such as its retry times.
 pub enum QueueConfigSource {
@@ -36,6 +37,7 @@ pub struct ProcessSettings {
 /// The senders through which a queue node receives config updates.
 pub struct QueueConfigSenders {
     process: ProcessSettings,
+    routing: Arc<RoutingState>,
     retry: watch::Sender<RetryPolicy>,
     history: watch::Sender<Option<HistoryRetentionSettings>>,
     suppression: watch::Sender<Option<Arc<Catalog>>>,
@@ -70,11 +72,13 @@ impl QueueConfigSource {
         let suppression = watch::Sender::new(catalog.clone());
         let now = catalog.as_deref().map(retry_policy).unwrap_or_default();
         let (retry, retry_rx) = watch::channel(now);
-        let now = catalog.map(|catalog| Arc::new(process.dsn_and_log_settings(&catalog)));
+        let routing = Arc::default();
+        let now = catalog.map(|catalog| process.dsn_and_log_settings(catalog, &routing));
         let (report_settings, report_settings_rx) = watch::channel(now);
         (config.retry, config.report_settings) = (retry_rx, report_settings_rx);
         QueueConfigSenders {
             process,
+            routing,
             retry,
             history,
             suppression,
@@ -91,6 +95,8 @@ impl QueueConfigSource {
         senders: QueueConfigSenders,
         stop: CancellationToken,
     ) {
+        let loading = senders.routing.clone().load_srs_key(config.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(loading));
         let mut declared = match self {
             QueueConfigSource::Files(declared) => declared,
             QueueConfigSource::OwnFiles(files) => {
@@ -121,8 +127,8 @@ impl QueueConfigSource {
                 // Send the retry policy before the DSN settings: a receiver of the DSN settings may
                 // rely on the policy being current.
                 send_if_changed(&senders.retry, retry_policy(&catalog));
-                let report_settings = Arc::new(senders.process.dsn_and_log_settings(&catalog));
-                send_if_changed(&senders.report_settings, Some(report_settings));
+                let settings = (senders.process).dsn_and_log_settings(catalog, &senders.routing);
+                senders.report_settings.send_replace(Some(settings));
             }
         }
     }
@@ -139,12 +145,22 @@ fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 
 impl ProcessSettings {
     /// Returns the DSN and address logging settings for `catalog`.
-    fn dsn_and_log_settings(&self, catalog: &Catalog) -> DsnSettings {
-        DsnSettings {
+    fn dsn_and_log_settings(
+        &self,
+        catalog: Arc<Catalog>,
+        routing: &Arc<RoutingState>,
+    ) -> Arc<DsnSettings> {
+        let hostname = self.name.for_queue(Some(&catalog));
+        Arc::new(DsnSettings {
             pools: catalog.pool_assignments().clone(),
-            reports: DsnSenderDomains::new(self.name.for_queue(Some(catalog)), catalog),
+            reports: DsnSenderDomains::new(hostname, &catalog),
             log_addresses: self.log_addresses.unwrap_or(catalog.address_log_detail()),
-        }
+            router: Some(Arc::new(CatalogRouter {
+                hostname: Domain::parse(hostname.name).unwrap_or_else(|_| Domain::localhost()),
+                catalog: catalog.clone(),
+                state: routing.clone(),
+            })),
+        })
     }
 }
 

@@ -20,6 +20,7 @@ mod block_lists;
 mod bounces;
 mod delivery;
 mod edge;
+pub mod own_mail;
 mod pools;
 mod queue;
 

@@ -38,6 +38,8 @@ pub struct CompileInput<'a> {
     pub accounts: &'a [AccountWithSecret<'a>],
     /// The cluster's delivery pools.
     pub pools: &'a [&'a DeliveryPool],
+    /// The postmaster address of the oldest EdgePool that has one.
+    pub postmaster: Option<&'a str>,
     /// Credentials for the smart hosts of pools and domains.
     pub credentials: &'a SmartHostCredentialsBySecret,
     /// The issuer of ServiceAccount tokens, if any account uses a ServiceAccount.
@@ -169,6 +171,9 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
     super::sending::pool_assignments(declared.pools)
         .add_to_cluster_document(&mut document)
         .map_err(|error| FieldErrors(vec![error]))?;
+    if let Some(address) = declared.postmaster {
+        (document.add_postmaster(address)).map_err(|error| FieldErrors(vec![error]))?;
+    }
     let mut documents = vec![document];
     let mut verdicts = Vec::new();
     // A rejected domain gets a placeholder document, so that no wildcard domain matches its name.

@@ -83,6 +83,7 @@ fn compile_with_seal_outcome(
         credentials: &SmartHostCredentialsBySecret::new(),
         issuer: None,
         has_sealing_key: true,
+        postmaster: None,
     };
     compile(declared).expect("a good cluster")
 }
@@ -342,6 +343,7 @@ fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
             credentials: &credentials,
             issuer: None,
             has_sealing_key: has_seal,
+            postmaster: None,
         };
         let compiled = compile(declared).expect("a good cluster");
         let sent = document_keys(&compiled).into_iter();
@@ -395,6 +397,7 @@ fn login_of_a_gateway_is_sent_to_the_nodes() {
         credentials: &SmartHostCredentialsBySecret::from([(name, SecretValue::Valid(sealed))]),
         issuer: None,
         has_sealing_key: true,
+        postmaster: None,
     };
     let compiled = compile(declared).expect("a good cluster");
     let mut keys = document_keys(&compiled).into_iter();
@@ -424,6 +427,7 @@ fn token_issuer_is_sent_and_kept_while_unreadable() {
             credentials: &SmartHostCredentialsBySecret::new(),
             issuer,
             has_sealing_key: true,
+            postmaster: None,
         };
         compile(declared).expect("a good cluster")
     };

@@ -35,7 +35,7 @@ use kube::runtime::controller::Action;
 use parking_lot::Mutex;
 use resource::seal::SealingKey;
 use resource::{
-    ClusterRef, DeliveryPool, DkimKey, Document, NamespacesFrom, QueuePool, RelayCluster,
+    ClusterRef, DeliveryPool, DkimKey, Document, EdgePool, NamespacesFrom, QueuePool, RelayCluster,
     RelayDomain, SubmissionAccount,
 };
 use tokio::time::Instant;
@@ -181,7 +181,14 @@ pub async fn reconcile(
     }
     let cluster_id = queue.as_ref().map(|queue| queue.id_text.clone());
     let with_logins: Vec<_> = accounts.iter().copied().zip(found).collect();
+    let edges = crate::pool::list_in_cluster(&context, namespace, |pool: &EdgePool| {
+        pool.spec.cluster_ref.name == name
+    });
+    let edges = edges.await?;
     let declared = CompileInput {
+        postmaster: edges
+            .iter()
+            .find_map(|pool| pool.spec.postmaster.as_deref()),
         cluster: &cluster,
         domains: &domains,
         domain_results: &domain_results,

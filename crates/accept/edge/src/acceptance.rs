@@ -49,7 +49,7 @@ pub use local::{LocalMessage, LocalSubmitter};
 use milters::TransactionMilters;
 pub(crate) use options::{IdempotencyKey, OptionSupport, SendOptions};
 pub(crate) use outcome::{MessageOutcome, MessageRefusal, RefusalKind, RefusedPart};
-pub(crate) use srs::StoredSrsKey;
+pub use srs::StoredSrsKey;
 pub(crate) use upload::Submission;
 
 /// A connected client that sends mail.

@@ -72,7 +72,7 @@ mod shard_runs;
 mod tls;
 
 pub use crate::http::HttpApi;
-pub use acceptance::{LocalMessage, LocalSubmitter};
+pub use acceptance::{LocalMessage, LocalSubmitter, StoredSrsKey};
 pub use append::CHUNK_BYTES_MAX;
 pub use certificates::{CERTIFICATE_PAIRS_MAX, CertificateError, Certificates};
 pub use chunk_sizes::CHUNKS_PER_MESSAGE_MAX;
@@ -82,6 +82,7 @@ pub use config::{
     StartTlsPolicy, TLS_HANDSHAKE_TIMEOUT,
 };
 pub use describe::{COUNTERS, describe_metrics};
+pub use node::postmaster_for;
 pub use ready::Readiness;
 
 use crate::http::HttpState;

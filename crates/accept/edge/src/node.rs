@@ -232,7 +232,7 @@ fn is_postmaster(recipient: &Mailbox) -> bool {
 
 /// Returns `declared`, the configured postmaster address, if `recipient` is the postmaster of the
 /// relay itself.
-pub(crate) fn postmaster_for(
+pub fn postmaster_for(
     catalog: Option<&Catalog>,
     hostname: &Domain,
     declared: &str,

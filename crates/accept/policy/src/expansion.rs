@@ -173,6 +173,10 @@ pub fn expand_to_target(
     recipient: &QueuedRecipient,
     target: Mailbox,
 ) -> PolicyResult<Expansion> {
+    // An untrusted sender chose the target, and the servers of an inbound domain trust this relay.
+    if (catalog.inbound_settings_for(target.destination().as_str())).is_some() {
+        check_source_routing(&target, &recipient.admission)?;
+    }
     let mut walk = AliasWalk::new(catalog, None, recipient);
     let owner = TargetOwner::of(recipient).behind_alias(&recipient.mailbox, true);
     walk.visit(target, &owner, false)?;
@@ -234,7 +238,7 @@ pub fn admit_added_recipient(
 }
 
 /// Only the tenant's own submitter is a principal, so that mail from others is never signed.
-fn inbound_admission(
+pub(crate) fn inbound_admission(
     inbound: &InboundDomainSettings,
     submitter: Option<&RecipientAdmission>,
 ) -> RecipientAdmission {

@@ -45,6 +45,7 @@ mod feedback;
 mod forwarding;
 mod header;
 mod hourly;
+mod own_mail;
 mod queued;
 mod recent;
 mod relay;
@@ -75,6 +76,7 @@ pub use forwarding::{
 };
 pub use header::{HeaderRewriteInput, RewrittenHeader, rewrite_header};
 pub use hourly::{HourlyQuota, HourlyQuotaTracker, hourly_quota_for_sender, network_quota};
+pub use own_mail::route_own_mail;
 pub use queued::{QueuedRecipient, QueuedRecipients, hourly_count};
 pub use recent::ExpiringLruCache;
 pub use relay::{

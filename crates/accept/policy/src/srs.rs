@@ -39,6 +39,7 @@ pub enum SrsError {
 }
 
 /// The cluster's HMAC key for SRS addresses.
+#[derive(Clone, Debug)]
 pub struct SrsKey(hmac::Key);
 
 /// The part of an SRS address that says where a bounce goes.

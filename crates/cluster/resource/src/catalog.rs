@@ -169,6 +169,8 @@ pub struct Catalog {
     pub(crate) edge_settings: Option<EdgeSettings>,
     /// The relay's hostname.
     pub(crate) hostname: Option<Arc<str>>,
+    /// The postmaster's address, as the operator passes it on from the EdgePools.
+    pub(crate) postmaster: Option<Arc<str>>,
     /// The edge nodes' hostname, if their pool sets one.
     pub(crate) edge_hostname: Option<Arc<str>>,
     /// The delivery nodes' hostname, if their pool sets one.
@@ -389,6 +391,12 @@ impl Catalog {
     /// Returns the edge settings, if an EdgePool is declared.
     pub fn edge_settings(&self) -> Option<&EdgeSettings> {
         self.edge_settings.as_ref()
+    }
+
+    /// Returns the address that an EdgePool declares for the relay's postmaster.
+    pub fn postmaster(&self) -> Option<&str> {
+        let of_pool = || self.edge_settings.as_ref()?.postmaster.as_deref();
+        self.postmaster.as_deref().or_else(of_pool)
     }
 
     /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessHostnames`] for a node's

@@ -151,6 +151,7 @@ pub(crate) struct Cluster {
     pub token_lifetime_max: Option<Duration>,
     pub pool_assignments: crate::PoolAssignments,
     pub block_list_checks: Option<crate::BlockListChecks>,
+    pub postmaster: Option<Arc<str>>,
 }
 
 #[derive(Clone, Debug)]
@@ -232,6 +233,7 @@ pub(crate) fn decode_cluster(body: ClusterBody) -> Result<Cluster, DecodeError> 
     let reachable = decode_recipient_restrictions(&body)?;
     Ok(Cluster {
         pool_assignments: body.delivery_pools.iter().cloned().collect(),
+        postmaster: body.postmaster.as_deref().map(Into::into),
         block_list_checks: body.block_list_checks.clone(),
         resolvers: body
             .resolvers

@@ -192,8 +192,8 @@ impl ConfigDocumentStore {
             .chain(self.table_parts.keys())
     }
 
-    /// Returns the domains that list a part of an address table that has not arrived. Only edge
-    /// nodes receive parts.
+    /// Returns the domains that list a part of an address table that has not arrived. Delivery
+    /// nodes receive no parts.
     pub fn domains_lacking_table_parts(&self) -> impl Iterator<Item = &DocumentKey> {
         let all = self.domains.iter();
         all.filter_map(|(key, domain)| domain.tables.lacks_parts().then_some(key))
@@ -252,6 +252,7 @@ impl ConfigDocumentStore {
             catalog.next_hop_networks = cluster.next_hop_networks.clone();
             catalog.token_lifetime_max = cluster.token_lifetime_max;
             catalog.block_list_checks = cluster.block_list_checks.clone();
+            catalog.postmaster = cluster.postmaster.clone();
             if !cluster.pool_assignments.pools().is_empty() {
                 catalog.pool_assignments = cluster.pool_assignments.clone();
             }

@@ -53,6 +53,7 @@ mod ownership;
 pub mod pacing;
 mod parse;
 mod pool_assignment;
+mod pool_summary;
 mod provider;
 mod recipient_restrictions;
 mod recipients;
@@ -132,7 +133,7 @@ pub use ownership::{
 };
 pub use parse::{Metadata, declares_account, declares_nothing};
 pub use pool_assignment::{
-    FEEDBACK_MAIL_CLASS, PoolAssignment, PoolAssignments, describe_unserved_mail,
+    BOUNCE_MAIL_CLASS, FEEDBACK_MAIL_CLASS, PoolAssignment, PoolAssignments, describe_unserved_mail,
 };
 pub use recipient_restrictions::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
 pub use recipients::RecipientValidation;

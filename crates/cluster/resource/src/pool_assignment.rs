@@ -7,10 +7,8 @@ use std::iter::successors;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use prost::Message;
-
 use crate::catalog::Catalog;
-use crate::document::{BODY_BYTES_MAX, ClusterBody, Document};
+use crate::document::{ClusterBody, Document};
 use crate::encode::{FieldError, FieldErrorCollector};
 use crate::kind::DeliveryPoolSpec;
 use crate::kind::delivery_pool::serves::{SERVED_CLASSES_MAX, SERVED_TENANTS_MAX};
@@ -19,6 +17,9 @@ use crate::validate::parse_dns_label;
 /// Mail class of incoming bounces and complaints. It separates them from the tenant's own mail in
 /// reports and webhooks.
 pub const FEEDBACK_MAIL_CLASS: &str = "feedback";
+/// Mail class of the bounces and notices that the relay sends. With a class of their own, they do
+/// not wait for the pool, pause or allowance that kept the failed mail from leaving.
+pub const BOUNCE_MAIL_CLASS: &str = "bounce";
 
 /// What the other nodes of a cluster need to know about one DeliveryPool.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -46,6 +47,10 @@ pub struct PoolAssignment {
 /// How closely a pool matches some mail. The closest pools send it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Specificity {
+    /// For bounces only: the pool serves other classes, of any tenant.
+    OtherClass,
+    /// For bounces only: the pool serves other classes of the tenant.
+    TenantAndOtherClass,
     Unrestricted,
     Class,
     Tenant,
@@ -81,6 +86,8 @@ impl PoolAssignment {
             (Some(true), Some(true)) => Some(Specificity::TenantAndClass),
             (Some(true), None) => Some(Specificity::Tenant),
             (None, Some(true)) => Some(Specificity::Class),
+            (Some(true), _) if class == BOUNCE_MAIL_CLASS => Some(Specificity::TenantAndOtherClass),
+            (None, Some(_)) if class == BOUNCE_MAIL_CLASS => Some(Specificity::OtherClass),
             _ => None,
         }
     }
@@ -233,20 +240,7 @@ impl PoolAssignments {
             delivery_pools: self.0.to_vec(),
             ..ClusterBody::default()
         };
-        // Concatenated protobuf messages decode as their merge.
-        let body = [&document.body[..], &pools.encode_to_vec()].concat();
-        if body.len() > BODY_BYTES_MAX {
-            return Err(FieldError {
-                field: "spec".into(),
-                text: format!(
-                    "the RelayCluster and the `serves` of its DeliveryPools take {} bytes when \
-                     encoded (maximum {BODY_BYTES_MAX}); name fewer tenants",
-                    body.len()
-                ),
-            });
-        }
-        document.body = body.into();
-        Ok(())
+        document.merge_cluster_body(&pools)
     }
 }
 

@@ -20,7 +20,13 @@ pub(crate) fn unmatched_setting_warnings(
         return Vec::new();
     }
     let tenants = by_tenant.keys().copied().collect();
-    let classes = by_tenant.values().flatten().copied().collect();
+    let own_classes = [crate::BOUNCE_MAIL_CLASS, crate::FEEDBACK_MAIL_CLASS];
+    let classes = by_tenant
+        .values()
+        .flatten()
+        .copied()
+        .chain(own_classes)
+        .collect();
     let has_http = edge.is_some_and(|edge| edge.listeners.iter().any(|one| one.is_http()));
     let mut warnings = Vec::new();
     for document in documents {

@@ -127,7 +127,7 @@ impl DeliveryItem {
     /// allowance must not stop and which takes nothing from the tenants' allowance.
     pub(crate) fn is_exempt_from_warm_up(&self) -> bool {
         let message = self.handout.message.as_ref();
-        message.is_some_and(|message| message.is_archive)
+        message.is_some_and(|message| message.is_archive || message.is_report)
     }
 
     /// Returns the tenant that owns the message.

@@ -11,7 +11,7 @@ use crate::world::TestEnv;
 const MESSAGE: &str = "Authentication-Results: relay.example; dmarc=pass\r\n\
                        From: ann@news.example\r\nSubject: order\r\n\r\nHello";
 
-fn relay_domain(domain: &str, spec: &str) -> String {
+pub(super) fn relay_domain(domain: &str, spec: &str) -> String {
     let name = domain.replace('.', "-");
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
@@ -25,15 +25,15 @@ fn outbound_through(hop: &MockNextHop, dkim: &str) -> String {
     format!("outbound: {{networks: [10.0.0.0/8], smartHosts: [{host}], dkim: {dkim}}}")
 }
 
-fn in_tenant(tenant: &str, resource: &str) -> String {
+pub(super) fn in_tenant(tenant: &str, resource: &str) -> String {
     resource.replace("metadata: {", &format!("metadata: {{namespace: {tenant}, "))
 }
 
-fn message_from(author: &str) -> String {
+pub(super) fn message_from(author: &str) -> String {
     format!("From: {author}\r\nSubject: order\r\n\r\nHello")
 }
 
-fn sender_of(attempt: &RecordedDeliveryAttempt) -> &str {
+pub(super) fn sender_of(attempt: &RecordedDeliveryAttempt) -> &str {
     attempt.mail.split(['<', '>']).nth(1).unwrap()
 }
 

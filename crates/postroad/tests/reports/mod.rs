@@ -9,6 +9,7 @@ mod forwarding;
 mod gathered;
 pub mod hop;
 mod late;
+mod own_mail;
 
 use hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
 

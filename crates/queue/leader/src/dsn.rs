@@ -12,7 +12,8 @@ use message::code::report::DELIVERY_TIME_EXPIRED;
 use message::dsn::ReportedRecipient;
 use message::{EnhancedCode, Ulid};
 use queue::{
-    DeliveryVerdict, ItemDeliveryReport, ItemId, MailOwner, Message, RecipientResult, Timestamp,
+    DeliveryVerdict, ItemDeliveryReport, ItemId, MailOwner, Message, MessageOrigin,
+    RecipientResult, Timestamp,
 };
 use resource::DsnSenderDomain;
 
@@ -23,7 +24,9 @@ use crate::planted::{PlantedBug as Bug, planted};
 pub const QUOTED_HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// Prefix of the original message's ID in the `meta` field of a DSN's origin.
-pub(super) const ORIGINAL_ID_PREFIX: &str = "about=";
+const ORIGINAL_ID_PREFIX: &str = "about=";
+/// Separates that ID from the address in [`DsnSubject::own_sender`].
+const OWN_SENDER_SEPARATOR: &str = " sender=";
 
 /// Whether the warning about a missing hostname has been logged.
 static HOSTNAME_WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
@@ -49,6 +52,38 @@ impl PendingHeaderRead {
             PendingHeaderRead::Report(message, _) => *message,
         };
         message::shard_of_message(message, shards) + 1
+    }
+}
+
+/// What a queued DSN is about, as stored in the `meta` field of its origin.
+pub(super) struct DsnSubject<'a> {
+    /// The queue ID of the original message.
+    pub(super) original: &'a str,
+    /// The DSN's recipient, if the DSN is a bounce for a client of the relay. The postmaster is
+    /// told if it fails. A notice has none, so its failure causes no further mail.
+    pub(super) own_sender: Option<&'a str>,
+}
+
+impl<'a> DsnSubject<'a> {
+    pub(super) fn of(dsn: &'a MessageOrigin) -> Option<DsnSubject<'a>> {
+        let rest = dsn.meta.strip_prefix(ORIGINAL_ID_PREFIX)?;
+        let parts = rest.split_once(OWN_SENDER_SEPARATOR);
+        Some(DsnSubject {
+            original: parts.map_or(rest, |(original, _)| original),
+            own_sender: parts.map(|(_, sender)| sender),
+        })
+    }
+
+    pub(super) fn to_meta(&self) -> String {
+        let sender = self
+            .own_sender
+            .map(|it| [OWN_SENDER_SEPARATOR, it].concat());
+        [
+            ORIGINAL_ID_PREFIX,
+            self.original,
+            &sender.unwrap_or_default(),
+        ]
+        .concat()
     }
 }
 
@@ -137,14 +172,14 @@ pub(super) fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
 /// Logs and counts an undeliverable DSN, whose loss means that the original sender never learns the
 /// outcome. `last` is the next hop's latest reply.
 pub(super) fn log_undeliverable_dsn(
-    report: ItemId,
-    message: &Message,
+    report: Ulid,
+    origin: &MessageOrigin,
     last: Option<&RecipientResult>,
 ) {
-    let about = message.origin.meta.strip_prefix(ORIGINAL_ID_PREFIX);
+    let about = DsnSubject::of(origin).map(|it| it.original);
     metrics::counter!("postroad_reports_undelivered_total").increment(1);
     tracing::warn!(
-        report = %report.message,
+        %report,
         about = about.unwrap_or("unknown"),
         host = last.map_or("", |last| &*last.remote_host),
         code = last.map_or(0, |last| last.code),

@@ -1,5 +1,6 @@
 //! [`Leader`] and all of its decisions, with one `impl` block for each kind of request or timer.
 
+mod own_mail;
 #[cfg(test)]
 mod tests;
 
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use message::dsn::{Dsn as Composer, DsnAction};
-use message::{Destination, Digest, Ulid};
+use message::{Destination, Ulid};
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Request;
@@ -21,22 +22,23 @@ use queue::{
     AdminAction, AdminActionOutcome, AdminItemsCommand, AppendCommand, Command, DeliveryVerdict,
     DsnItemRecipients, Effect, Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState,
     ItemTimerCommand, LaneKey, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken, LogEntry,
-    Message, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession, QueuedDsn,
-    RECORDS_PER_SHARD_MAX, Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite,
-    RecordWriteOutcome, SendOptions, TimerKey, Timestamp, retry, version,
+    Message, MessageDsnCommand, MessageEnvelope, OpenSession, QueuedDsn, RECORDS_PER_SHARD_MAX,
+    Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite, RecordWriteOutcome,
+    SendOptions, TimerKey, Timestamp, retry, version,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use replica::node::{AckMode, Proposal};
 use replica::wire::log::encode_with_offset;
 
+use self::own_mail::{DsnAddress, OwnEnvelope, OwnMail};
 use crate::availability::DeliveryAvailability;
 use crate::chunks::{BodyChunk, BodyChunkQueue};
 use crate::clock::{CLOCK_OFFSET_RECORD_KEY, CLOCK_SKEW_TOLERANCE_MS, ClusterClock};
 use crate::depth::QueueDepthGauges;
 use crate::dsn::{
-    DsnRecipient, ORIGINAL_ID_PREFIX, QUOTED_HEADER_BYTES_MAX, Reason, domain_of,
-    log_undeliverable_dsn, returns_full_message, to_reported_recipient, warn_if_fallback_domain,
+    DsnRecipient, DsnSubject, QUOTED_HEADER_BYTES_MAX, Reason, domain_of, returns_full_message,
+    to_reported_recipient, warn_if_fallback_domain,
 };
 use crate::grants::{CreditReservation, LeaseCreditLedger};
 use crate::planted::{PlantedBug as Bug, planted};
@@ -344,8 +346,9 @@ impl Leader {
 
     /// Replaces the DSN settings.
     pub fn set_dsn_settings(&mut self, reports: Arc<DsnSettings>) {
-        if reports.pools != self.policy.reports.pools {
-            crate::pools::apply_to_scheduler(&reports.pools, &mut self.scheduler);
+        // If pools divide the mail, the inbound domains also decide who takes some bounces.
+        if reports.pools != self.policy.reports.pools || reports.pools.divides_mail() {
+            crate::pools::apply_to_scheduler(&reports, &mut self.scheduler);
         }
         self.policy.reports = reports;
     }
@@ -381,7 +384,7 @@ impl Leader {
         self.resume_cluster_time(cx);
         let time = self.cluster_time(cx.now);
         self.scheduler = Scheduler::start(cx.rows, queue::scheduler::ItemCacheLimits::default());
-        crate::pools::apply_to_scheduler(&self.policy.reports.pools, &mut self.scheduler);
+        crate::pools::apply_to_scheduler(&self.policy.reports, &mut self.scheduler);
         self.scheduler.load_waiting_items(cx.rows, time);
         for (id, _) in cx.rows.sessions().range(None, LEASE_SESSIONS_SCANNED_MAX) {
             self.track_lease_session(id, cx.now);
@@ -1817,7 +1820,11 @@ impl Leader {
             self.log_given_up(item.item, &row, &message, &item.results, cx);
         }
         if message.is_dsn && self.fails_any_recipient(&item, &row.state) {
-            log_undeliverable_dsn(item.item, &message, item.results.first());
+            let mut results = item.results.iter();
+            let failed = results.find(|result| result.verdict != DeliveryVerdict::Delivered);
+            let notice = self.give_up_dsn(item.item, &message, failed, cx.rows, cx.now);
+            item.reports = notice.messages;
+            return self.batch_delivery_result(item, notice.data.freeze(), request, cx.now);
         }
         let can_receive_dsn = !message.is_dsn && !message.return_path.is_empty();
         let wanted = can_receive_dsn
@@ -1958,14 +1965,17 @@ impl Leader {
         };
         let time = self.cluster_time(now);
         let failed = failed_recipients(&item, &row, rows, time);
-        let report = self.compose_dsn(
-            item.item.message,
-            &message,
-            &failed,
-            Reason::Failed,
-            header,
-            now,
-        );
+        let id = item.item.message;
+        let report = self.dsn_address(id, &message, rows).and_then(|address| {
+            self.compose_dsn(
+                (id, &message),
+                &address,
+                &failed,
+                Reason::Failed,
+                header,
+                now,
+            )
+        });
         let mut data = Bytes::new();
         if let Some((report, body)) = report.filter(|_| !planted(Bug::FailsSilently)) {
             item.reports = vec![report];
@@ -2121,7 +2131,9 @@ impl Leader {
         if expire {
             self.log_given_up(item, &row, &message, &[], cx);
             if message.is_dsn {
-                log_undeliverable_dsn(item, &message, None);
+                let notice = self.give_up_dsn(item, &message, None, cx.rows, cx.now);
+                let (reports, data) = (notice.messages, notice.data.freeze());
+                return self.propose_delay_notice_or_expiry(item, true, reports, data, cx);
             }
         }
         if !can_receive_dsn || gathers {
@@ -2203,7 +2215,19 @@ impl Leader {
         } else {
             Reason::Delayed
         };
-        match self.compose_dsn(item.message, &message, &open, reason, header, now) {
+        let report = self
+            .dsn_address(item.message, &message, rows)
+            .and_then(|address| {
+                self.compose_dsn(
+                    (item.message, &message),
+                    &address,
+                    &open,
+                    reason,
+                    header,
+                    now,
+                )
+            });
+        match report {
             Some((report, data)) => {
                 self.propose_delay_notice_or_expiry(item, expire, vec![report], data, cx)
             }
@@ -2327,21 +2351,16 @@ impl Leader {
         }
     }
 
-    /// Composes a DSN and its body. Returns `None` if no DSN may be sent or there are no
-    /// recipients.
+    /// Composes a DSN and its body. Returns `None` if there are no recipients.
     fn compose_dsn(
         &mut self,
-        original_id: Ulid,
-        message: &Message,
+        (original_id, message): (Ulid, &Message),
+        address: &DsnAddress,
         recipients: &[DsnRecipient],
         reason: Reason,
         header: &Bytes,
         now: Instant,
     ) -> Option<(QueuedDsn, Bytes)> {
-        let to = message::Mailbox::parse(&message.return_path, true).ok()?;
-        if message.is_dsn {
-            return None;
-        }
         // The tenant determines the DSN's route and signing key. A tenant that let the sender relay
         // is preferred over one that only receives.
         let relayed = recipients
@@ -2362,10 +2381,7 @@ impl Leader {
         let told = self.policy.reports.clone();
         let from = told.reports.choose_sender_domain(tenant, &near, admitted);
         warn_if_fallback_domain(from);
-        let (time, offset) = (self.cluster_time(now), self.clock_offset());
-        let wall_ms = offset.to_wall_ms(time);
-        let random = self.rng.random::<u128>();
-        let id = message::in_shard_of(Ulid::from_parts(wall_ms, random), original_id);
+        let (id, offset) = (self.new_message_id(original_id, now), self.clock_offset());
         let (id_text, queue_id) = (id.to_string(), original_id.to_string());
         let reported: Vec<_> = recipients
             .iter()
@@ -2397,7 +2413,7 @@ impl Leader {
             },
             reporting_mta: from.domain,
             id: &id_text,
-            now_millis: wall_ms,
+            now_millis: id.timestamp_ms(),
             return_path: &message.return_path,
             queue_id: &queue_id,
             arrival_millis: message.arrived.0,
@@ -2407,45 +2423,23 @@ impl Leader {
             envelope_id: &envid,
         }
         .compose();
-        let body = Bytes::from(composed.bytes);
-        let facts = MessageEnvelope {
-            message: id,
-            tenant: tenant.clone(),
-            class: class.clone(),
+        let tells_postmaster = reason == Reason::Failed
+            && address.is_own_sender
+            && address.version >= version::FULL_ACCOUNTING_VERSION;
+        let envelope = OwnEnvelope {
+            id,
+            tenant,
+            class,
             priority: message.priority,
-            return_path: "".into(),
-            items: vec![ItemEnvelope::new(
-                to.destination(),
-                vec![message.return_path.clone()],
-            )],
-            size: body.len() as u64,
-            digest: Digest::compute(&body),
-            head: None,
-            header_size: composed.header_size as u32,
-            // The only non-ASCII part of a DSN is the address it is sent to.
-            eight_bit: composed.smtputf8,
-            smtputf8: composed.smtputf8,
-            chunks: 0,
-            origin: Arc::new(MessageOrigin {
-                message_id: composed.message_id,
-                meta: format!("{ORIGINAL_ID_PREFIX}{queue_id}"),
-                ..MessageOrigin::default()
-            }),
             trace_context: message.trace_context.clone(),
-            arrived: Timestamp(wall_ms),
-            dsn: None,
-            options: SendOptions::default(),
+            subject: DsnSubject {
+                original: &queue_id,
+                own_sender: tells_postmaster.then_some(&*message.return_path),
+            },
         };
         metrics::counter!("postroad_reports_total", "kind" => reason.metric_label(recipients))
             .increment(1);
-        Some((
-            QueuedDsn {
-                facts,
-                offset: 0,
-                expires: self.policy.retry.expiry_time(time),
-            },
-            body,
-        ))
+        Some(self.own_message(envelope, address, composed, now))
     }
 }
 
@@ -2472,7 +2466,11 @@ impl Leader {
             return;
         };
         // Compose only one DSN at a time per message. The next DSN covers any remaining recipients.
-        if self.timers_in_progress.insert(dsn_timer_id(id)) {
+        let timer = dsn_timer_id(id);
+        if !self.timers_in_progress.contains(&timer)
+            && !self.awaits_route(id, &message, cx.rows, cx.now)
+        {
+            self.timers_in_progress.insert(timer);
             self.load_header_then_resume(PendingHeaderRead::Report(id, delayed), &message, cx);
         }
     }
@@ -2498,7 +2496,11 @@ impl Leader {
             self.timers_in_progress.remove(&dsn_timer_id(id));
             return;
         }
-        let (reports, data) = self.compose_batch_dsns(id, &message, &batch, header, cx.now);
+        let mail = match self.dsn_address(id, &message, cx.rows) {
+            Some(to) => self.compose_batch_dsns((id, &message), &to, &batch, header, cx.now),
+            None => OwnMail::default(),
+        };
+        let (reports, data) = (mail.messages, mail.data.freeze());
         let command = Command::Report(MessageDsnCommand {
             message: id,
             delayed,
@@ -2515,27 +2517,24 @@ impl Leader {
 
     fn compose_batch_dsns(
         &mut self,
-        id: Ulid,
-        message: &Message,
+        about: (Ulid, &Message),
+        address: &DsnAddress,
         batch: &DsnBatch,
         header: &Bytes,
         now: Instant,
-    ) -> (Vec<queue::QueuedDsn>, Bytes) {
-        let (mut reports, mut data) = (Vec::new(), BytesMut::new());
+    ) -> OwnMail {
+        let mut mail = OwnMail::default();
         for (recipients, reason) in [
             (&batch.failed, Reason::Failed),
             (&batch.relayed, Reason::Relayed),
             (&batch.delayed, Reason::Delayed),
         ] {
-            let composed = self.compose_dsn(id, message, recipients, reason, header, now);
-            let Some((report, body)) = composed.filter(|_| !planted(Bug::FailsSilently)) else {
-                continue;
-            };
-            let offset = data.len() as u64;
-            data.extend_from_slice(&body);
-            reports.push(queue::QueuedDsn { offset, ..report });
+            let composed = self.compose_dsn(about, address, recipients, reason, header, now);
+            if let Some(dsn) = composed.filter(|_| !planted(Bug::FailsSilently)) {
+                self.push_dsn(dsn, address.version, &mut mail, now);
+            }
         }
-        (reports, data.freeze())
+        mail
     }
 
     /// Collects the waiting items whose delay notification is due.
@@ -3312,6 +3311,8 @@ impl DeliveryResultBatch {
         }
         self.data.extend_from_slice(report);
         self.result_bytes += item.results.iter().map(result_bytes).sum::<usize>();
+        let queued = item.reports.iter().flat_map(|report| &report.facts.items);
+        self.result_bytes += queued.map(ItemEnvelope::encoded_len_max).sum::<usize>();
         self.items.push(item);
         self.requests.push(request);
     }

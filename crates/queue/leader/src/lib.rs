@@ -17,11 +17,13 @@ mod dsn;
 mod flow_control;
 mod grants;
 mod leader;
+mod notice;
 mod output;
 pub mod placement;
 mod planted;
 mod pools;
 mod request;
+mod router;
 mod rows;
 mod streams;
 mod upgrade;
@@ -44,6 +46,7 @@ pub use request::{
     GroupPlacementOrder, ItemSendReason, ItemTransmissionId, LeaseStreamId, OutgoingLeaseMessage,
     ProposalFailure, ProposalId, RequestId,
 };
+pub use router::{OwnMailRoute, OwnMailRouter};
 pub use rows::ShardRows;
 pub use streams::{LeaseStream, LeaseStreams};
 pub use upgrade::{SupportedVersions, UpgradeMode, UpgradeStatus, VersionActivationGate};

@@ -6,30 +6,44 @@ use std::sync::Arc;
 use proto::WAITING_FOR_POOL;
 use queue::LaneKey;
 use queue::scheduler::{PoolMembership, PoolRouting, Scheduler};
-use resource::{PoolAssignments, describe_unserved_mail};
+use resource::{BOUNCE_MAIL_CLASS, PoolAssignments, describe_unserved_mail};
+
+use crate::DsnSettings;
 
 /// The configuration's DeliveryPools, in the form that the scheduler queries.
 #[derive(Debug)]
-struct ConfiguredPools(PoolAssignments);
+struct ConfiguredPools(Arc<DsnSettings>);
+
+impl ConfiguredPools {
+    /// Returns true for bounces that no pool serves and that any node can deliver without lending
+    /// them its pool's addresses or logins.
+    fn is_for_any_pool(&self, lane: &LaneKey) -> bool {
+        let DsnSettings { pools, router, .. } = &*self.0;
+        &*lane.class == BOUNCE_MAIL_CLASS
+            && (pools.pools_serving(&lane.tenant, &lane.class).next()).is_none()
+            && (router.as_ref()).is_some_and(|it| it.has_own_servers(lane.destination.as_str()))
+    }
+}
 
 impl PoolRouting for ConfiguredPools {
     fn serves(&self, pool: &PoolMembership, lane: &LaneKey) -> bool {
-        if self.0.divides_mail() {
-            self.0.serves(&pool.name, &lane.tenant, &lane.class)
+        let pools = &self.0.pools;
+        if pools.divides_mail() {
+            pools.serves(&pool.name, &lane.tenant, &lane.class) || self.is_for_any_pool(lane)
         } else {
             !pool.needs_assignment
         }
     }
 
     fn overflow_pool(&self, pool: &str) -> Option<&str> {
-        self.0.pool(pool)?.overflow_pool.as_deref()
+        self.0.pools.pool(pool)?.overflow_pool.as_deref()
     }
 }
 
-/// Makes the scheduler divide the mail as `pools` says.
-pub(crate) fn apply_to_scheduler(pools: &PoolAssignments, scheduler: &mut Scheduler) {
-    let routing = || Arc::new(ConfiguredPools(pools.clone())) as Arc<dyn PoolRouting>;
-    scheduler.set_pool_routing((!pools.pools().is_empty()).then(routing));
+/// Makes the scheduler divide the mail as `settings` say.
+pub(crate) fn apply_to_scheduler(settings: &Arc<DsnSettings>, scheduler: &mut Scheduler) {
+    let routing = || Arc::new(ConfiguredPools(settings.clone())) as Arc<dyn PoolRouting>;
+    scheduler.set_pool_routing((!settings.pools.pools().is_empty()).then(routing));
 }
 
 /// Returns why the lane's mail waits, if no DeliveryPool serves it or no node of its pool is

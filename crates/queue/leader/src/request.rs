@@ -202,7 +202,7 @@ pub struct GroupPlacementOrder {
 }
 
 /// Config for DSNs, for logging of addresses, and for the choice of delivery nodes.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub struct DsnSettings {
     /// The domains that DSNs are sent from.
     pub reports: resource::DsnSenderDomains,
@@ -210,4 +210,6 @@ pub struct DsnSettings {
     pub log_addresses: message::AddressDetail,
     /// Which DeliveryPool sends which mail.
     pub pools: resource::PoolAssignments,
+    /// Routes DSNs and notices. Without it, a DSN goes straight to its address and no notice is sent.
+    pub router: Option<std::sync::Arc<dyn crate::OwnMailRouter>>,
 }

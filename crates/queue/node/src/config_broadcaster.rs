@@ -208,9 +208,7 @@ impl ConfigBroadcaster {
                 }
                 page.cursor = cursor;
                 let what = match change {
-                    ConfigChange::Upsert(stored)
-                        if is_visible_to(stored.document.audience, role) =>
-                    {
+                    ConfigChange::Upsert(stored) if is_visible_to(&stored.document, role) => {
                         bytes += stored.document.key.len() + stored.document.body.len();
                         v1::config_event::What::Upsert(document_to_wire(&stored.document))
                     }
@@ -290,8 +288,10 @@ impl ConfigBroadcaster {
 
 /// Returns whether a role may receive a document. Documents for delivery nodes are secret, even
 /// from their writers.
-fn is_visible_to(audience: DocumentAudience, role: Role) -> bool {
-    match audience {
+fn is_visible_to(document: &queue::config::Document, role: Role) -> bool {
+    match document.audience {
+        // Queue nodes apply aliases to the bounces that they write.
+        DocumentAudience::Edge if role == Role::Queue => document.key.starts_with("AddressTable/"),
         DocumentAudience::All => true,
         DocumentAudience::Delivery => role == Role::Delivery,
         DocumentAudience::Edge => matches!(role, Role::Edge | Role::Operator | Role::Admin),

@@ -116,6 +116,11 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         "Delivery status notifications (DSNs) generated for senders, by kind.",
     ),
     (
+        "postroad_postmaster_notices_total",
+        &[("outcome", "`queued`, `limited`")],
+        "Notices to the postmaster about undeliverable bounces for the relay's own senders. `limited` counts those that exceeded the tenant's hourly limit.",
+    ),
+    (
         "postroad_reports_undelivered_total",
         &[],
         "Delivery status notifications (DSNs) that could not be delivered, so the sender was not notified. The IDs of the DSN and the original message are logged.",

@@ -46,6 +46,6 @@ mod warm_up;
 pub use crate::history_service::{HistoryChannels, HistoryRetentionSettings};
 pub use config::{BootstrapMode, Config, DEFAULT_UPGRADE_DELAY, Error, LogRetention};
 pub use describe::{COUNTERS, describe_metrics};
-pub use leader::DsnSettings;
+pub use leader::{DsnSettings, OwnMailRoute, OwnMailRouter};
 pub use resource::DsnSenderDomains;
 pub use run::run;

@@ -224,8 +224,13 @@ impl ShardApplier<'_> {
 
     /// Queues each DSN in `reports` as its own message. `about` is the original message.
     fn queue_dsns(&mut self, reports: &[QueuedDsn], about: &Message) {
-        // RFC 5321 6.1: never send a DSN about a DSN, or to the null path.
-        if about.is_dsn || about.return_path.is_empty() {
+        // RFC 5321 6.1: never send a DSN about a DSN, or to the null path. What the leader writes
+        // about a DSN is a notice for the postmaster.
+        let is_allowed = match about.is_dsn {
+            true => self.supports_version(version::FULL_ACCOUNTING_VERSION),
+            false => !about.return_path.is_empty(),
+        };
+        if !is_allowed {
             return;
         }
         for report in reports {

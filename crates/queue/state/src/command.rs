@@ -231,7 +231,7 @@ pub struct ItemFailure {
 
 impl ItemFailure {
     /// Returns the failure as the result of the recipient with this index.
-    pub(crate) fn to_result(&self, recipient: u32) -> RecipientResult {
+    pub fn to_result(&self, recipient: u32) -> RecipientResult {
         RecipientResult {
             recipient,
             verdict: DeliveryVerdict::Failed,
@@ -269,6 +269,20 @@ impl ItemEnvelope {
             failure: None,
             is_archive: false,
         }
+    }
+
+    /// Returns an upper bound for the bytes that the item takes in a log entry, without its DSN
+    /// parameters and hold reason.
+    pub fn encoded_len_max(&self) -> usize {
+        const FIELD_OVERHEAD_BYTES: usize = 8;
+        let owner = self.owner.iter();
+        let owner = owner.flat_map(|it| [&it.tenant, &it.class, &it.principal]);
+        let failure = self.failure.iter().flat_map(|it| [&it.enhanced, &it.text]);
+        let originals = self.original_recipients.iter().map(|(_, address)| address);
+        let texts = (self.recipients.iter().chain(originals)).chain(owner.chain(failure));
+        let texts = texts.chain(&self.return_path).map(|text| text.len());
+        let texts = texts.chain([self.destination.as_str().len()]);
+        texts.map(|bytes| bytes + FIELD_OVERHEAD_BYTES).sum()
     }
 
     /// Returns the address before rewriting of the recipient with this index, if it was rewritten.
@@ -477,14 +491,14 @@ pub struct RecipientResult {
 /// Maximum size of a result's text in bytes. Each result is its own row, and rows stay below 1 KiB.
 pub const RESULT_TEXT_MAX: usize = 512;
 
-/// A DSN composed by the leader, queued as a separate message in the same shard.
+/// A DSN or postmaster notice composed by the leader, queued as a separate message in the same shard.
 #[derive(Clone, PartialEq, Debug)]
 pub struct QueuedDsn {
-    /// The DSN's envelope, with a null return path and one item.
+    /// The DSN's envelope, with a null return path.
     pub facts: MessageEnvelope,
     /// Offset of the DSN's body in the entry's data. The body is `facts.size` bytes long.
     pub offset: u64,
-    /// When the DSN expires. It fails silently, since a DSN never triggers another.
+    /// When the DSN expires.
     pub expires: Timestamp,
 }
 

@@ -19,7 +19,7 @@
 //!   its addresses before rewriting, an item its own envelope sender, and a result the address that
 //!   it was sent from.
 //! - Version 7: an item may start out failed, and may be an archive copy. Time on hold extends an
-//!   item's lifetime.
+//!   item's lifetime. A DSN that fails may queue a notice for the postmaster.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{PlantedBug, planted};
@@ -63,7 +63,10 @@ impl Command {
         match self {
             Command::SetVersion { version } => (*version).max(2),
             Command::VerifyDigest { .. } => 2,
-            Command::Report(_) => BATCHED_DSNS_VERSION,
+            Command::Report(report) => {
+                let versions = report.reports.iter().map(|it| it.facts.min_version());
+                versions.fold(BATCHED_DSNS_VERSION, u32::max)
+            }
             Command::Records(batch) => batch.min_version(),
             Command::Append(append) if append.due.is_some() => {
                 SEND_OPTIONS_VERSION.max(append.facts.min_version())

@@ -56,7 +56,7 @@ pub fn a_report_belongs_to_the_owner_of_its_recipients() {
         shard.advance_seconds(2);
         assert_eq!(shard.queued_dsns.len(), 1, "{codes:?}");
         let report = &shard.queued_dsns[0].facts;
-        assert_eq!((&*report.tenant, &*report.class), (expected, expected));
+        assert_eq!((&*report.tenant, &*report.class), (expected, "bounce"));
     }
 }
 

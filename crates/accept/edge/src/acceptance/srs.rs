@@ -16,7 +16,7 @@ use super::rewrite::upgrade_needed;
 use super::{MailClient, MailTransaction};
 
 /// The cluster's SRS key, as loaded from the queue.
-pub(crate) struct StoredSrsKey(SrsKey);
+pub struct StoredSrsKey(pub SrsKey);
 
 impl ClusterKeyKind for StoredSrsKey {
     const RECORD_NAME: &'static str = SRS_KEY_RECORD_NAME;
@@ -165,12 +165,6 @@ impl MailClient {
             .charge(&sender, &recipient.admission, edges, Instant::now())
             .inspect_err(|_| count_address("limited"))?;
         count_address("returned");
-        // Check the decoded address for source routing, because an untrusted sender chose it and
-        // the servers of an inbound domain trust this relay.
-        let domain = sender.destination();
-        if catalog.inbound_settings_for(domain.as_str()).is_some() {
-            policy::check_source_routing(&sender, &recipient.admission)?;
-        }
         policy::expand_to_target(catalog, recipient, sender)
     }
 

@@ -61,6 +61,10 @@ pub struct ClusterBody {
     /// Block lists on which the relay's own addresses and domains are looked up.
     #[prost(message, optional, tag = "46")]
     pub block_list_checks: Option<crate::BlockListChecks>,
+    /// The EdgePools' postmaster address. Only the operator writes it, because it sends no EdgePools
+    /// to the queue nodes.
+    #[prost(string, optional, tag = "47")]
+    pub postmaster: Option<String>,
 }
 
 impl ClusterBody {

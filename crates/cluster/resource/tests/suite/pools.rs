@@ -194,3 +194,29 @@ fn block_list_checks_cover_source_addresses_and_sending_domains() {
         .to_string();
     assert!(error.contains("addressLists[0].zone") && error.contains("addresses[0]"));
 }
+
+#[test]
+fn bounces_need_no_pool_of_their_own_and_use_no_other_tenants() {
+    let of_news = pool("news", &json!({"tenants": ["news"]}));
+    let of_bank = pool("bank", &json!({"tenants": ["bank"], "classes": ["urgent"]}));
+    let bulk = pool("bulk", &json!({"classes": ["bulk"]}));
+    let (spare, rest) = (pool("spare", &json!({})), pool("rest", &Value::Null));
+    let all = [of_news, spare, of_bank, bulk, rest];
+    for (count, tenant, expected) in [
+        (2, "bank", ""),
+        (3, "bank", "bank"),
+        (3, "shop", ""),
+        (4, "bank", "bank"),
+        (4, "shop", "bulk"),
+        (5, "bank", "rest"),
+        (5, "news", "news"),
+    ] {
+        let catalog = compile(&all[..count]).unwrap().to_catalog();
+        let serving = catalog.pool_assignments().pools_serving(tenant, "bounce");
+        assert_eq!(
+            Vec::from_iter(serving).join(" "),
+            expected,
+            "{count} {tenant}"
+        );
+    }
+}

@@ -59,3 +59,29 @@ async fn rejections_are_reported_if_the_allowance_ends_between_transactions() {
     assert_eq!(remote.step_count("MAIL"), 2);
     node.shut_down().await;
 }
+
+#[tokio::test]
+async fn bounces_and_archive_copies_neither_use_nor_need_the_allowance() {
+    let mut env = TestEnv::new().await;
+    env.load_manifests(&pool_with_allowance(1));
+    let remote = env
+        .start_mx_host("a.test", |_, _| ServerAction::Normal)
+        .await;
+    let node = env.start_node(env.long_timeout_config()).await;
+    let send = async |to: &[&str], is_report, is_archive| {
+        let id = env
+            .queue
+            .append_customized("a.test", to, MESSAGE, |handout| {
+                let message = handout.message.as_mut().unwrap();
+                (message.is_report, message.is_archive) = (is_report, is_archive);
+            });
+        verdicts(&env.queue.wait_for_results(id, 0).await)
+    };
+    assert_eq!(send(&["bounce"], true, false).await, [Delivered]);
+    assert_eq!(send(&["archive"], false, true).await, [Delivered]);
+    assert_eq!(send(&["a", "b"], false, false).await, [Delivered, Deferred]);
+    assert_eq!(send(&["bounce"], true, false).await, [Delivered]);
+    assert_eq!(send(&["archive"], false, true).await, [Delivered]);
+    assert_eq!(remote.accepted_messages().len(), 5);
+    node.shut_down().await;
+}

@@ -110,7 +110,8 @@ pub struct EdgePoolSpec {
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::host_name"))]
     pub hostname: Option<String>,
     /// Address that receives mail to `Postmaster` and to `postmaster@` the hostname, which every
-    /// mail server must accept (RFC 5321 section 4.5.1). Absent: such mail is rejected.
+    /// mail server must accept (RFC 5321 section 4.5.1), and notices of undeliverable bounces.
+    /// Absent: such mail is rejected, and a notice goes to `postmaster@` the sender's domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::address"))]
     pub postmaster: Option<String>,

@@ -183,6 +183,7 @@ pub fn encode_relay_cluster(
         pacing,
         next_hop_networks,
         max_token_lifetime_seconds,
+        postmaster: None,
     };
     let key = DocumentKey::new(
         DocumentKind::RelayCluster,

@@ -154,3 +154,58 @@ fn overflow_pools_take_a_lane_only_while_it_is_declined() {
     harness.leader.on_session_detached(a);
     assert!(!harness.would_lease_to(c));
 }
+
+/// Knows one inbound domain with servers, `example.net`.
+#[derive(Debug)]
+struct OneInboundDomain;
+
+impl crate::OwnMailRouter for OneInboundDomain {
+    fn route(&self, _: &message::Mailbox, _: bool) -> crate::OwnMailRoute {
+        crate::OwnMailRoute::Direct
+    }
+
+    fn postmaster_to_notify(
+        &self,
+        _: &str,
+        _: &message::Mailbox,
+        _: Instant,
+    ) -> Option<message::Mailbox> {
+        None
+    }
+
+    fn has_own_servers(&self, destination: &str) -> bool {
+        destination == "example.net"
+    }
+}
+
+#[test]
+fn another_tenants_pool_takes_only_bounces_for_inbound_servers() {
+    for (class, destination, is_leased) in [
+        ("bounce", "example.net", true),
+        ("bounce", "else.example", false),
+        ("default", "example.net", false),
+    ] {
+        let mut harness = LeaderHarness::new();
+        harness.leader.policy.reports = Arc::new(DsnSettings {
+            router: Some(Arc::new(OneInboundDomain)),
+            ..DsnSettings::default()
+        });
+        harness.configure_pools([PoolAssignment {
+            tenants: vec!["news".into()],
+            ..pool("news", Some(&[]), None)
+        }]);
+        let session = harness.join_pool(101, "news");
+        let body = Bytes::from("Subject: x\r\n\r\n");
+        let mut facts = sample_envelope(Ulid::from_parts(START_WALL_MS, 256), &body);
+        facts.class = class.into();
+        facts.items[0].destination = message::Destination::from_canonical(destination);
+        let facts = Box::new(facts);
+        harness.send_append(AppendOperation::Message { facts, body });
+        harness.apply_proposals();
+        assert_eq!(
+            harness.would_lease_to(session),
+            is_leased,
+            "{class} {destination}"
+        );
+    }
+}

@@ -1,0 +1,66 @@
+//! Routes the mail that the relay itself writes, such as bounces, like mail from a client.
+
+use message::{Mailbox, RecipientDsnParams};
+use resource::Catalog;
+
+use crate::expansion::inbound_admission;
+use crate::{
+    PolicyResult, QueuedRecipient, RecipientAdmission, admit_feedback_recipient,
+    check_source_routing, expand_recipient, expand_to_target, is_srs_recipient,
+};
+
+/// Returns the addresses to queue for the relay's own mail to `address`, or `None` if that is just
+/// the address itself. Archives get no copy.
+///
+/// `is_own_sender` means that a client of the relay sent from the address, so the aliases of an
+/// outbound-only domain apply too. `resolve_srs` decodes an SRS address.
+///
+/// # Errors
+/// The refusal that a client would get for the address.
+pub fn route_own_mail(
+    catalog: &Catalog,
+    address: &Mailbox,
+    is_own_sender: bool,
+    resolve_srs: impl FnOnce(&Mailbox) -> PolicyResult<Mailbox>,
+) -> PolicyResult<Option<Vec<QueuedRecipient>>> {
+    if admit_feedback_recipient(catalog, address).is_some() {
+        return Ok(None);
+    }
+    let domain = address.destination();
+    let owner = catalog.tenant_owning_domain(domain.as_str());
+    let submitter = owner
+        .filter(|_| is_own_sender)
+        .map(|tenant| RecipientAdmission {
+            tenant: tenant.into(),
+            principal: Some("".into()),
+            ..RecipientAdmission::default()
+        });
+    let inbound = catalog.inbound_settings_for(domain.as_str());
+    let admission = match (inbound, &submitter) {
+        (Some(inbound), _) => inbound_admission(inbound, submitter.as_ref()),
+        (None, Some(submitter)) => submitter.clone(),
+        (None, None) => return Ok(None),
+    };
+    let recipient = QueuedRecipient::new(address.clone(), admission, RecipientDsnParams::default());
+    let expansion = if is_srs_recipient(catalog, address) {
+        expand_to_target(catalog, &recipient, resolve_srs(address)?)?
+    } else {
+        check_source_routing(address, &recipient.admission)?;
+        match expand_recipient(catalog, submitter.as_ref(), None, recipient) {
+            // A client may send from an address that its domain's list lacks. The domain's servers
+            // know best whether the address has a mailbox.
+            Err(refusal)
+                if refusal.reply.is_permanent()
+                    && is_own_sender
+                    && inbound.is_some_and(|it| !it.targets.is_empty()) =>
+            {
+                return Ok(None);
+            }
+            expansion => expansion?,
+        }
+    };
+    let recipients = expansion.into_recipients().filter(|one| !one.is_archive);
+    let recipients: Vec<_> = recipients.collect();
+    let is_direct = matches!(&recipients[..], [only] if only.mailbox == *address);
+    Ok((!is_direct).then_some(recipients))
+}

@@ -1,0 +1,173 @@
+//! Applies the acceptance policy to the mail that a queue node writes, so that a bounce follows
+//! aliases, catch-alls and SRS addresses as any other mail does.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use edge::StoredSrsKey;
+use message::{Domain, Mailbox, Reply};
+use parking_lot::Mutex;
+use policy::{Allowances, PolicyResult, QueuedRecipient, Refusal};
+use queue::{ItemEnvelope, ItemFailure, MailOwner, RECIPIENTS_PER_ITEM_MAX};
+use queue_node::{OwnMailRoute, OwnMailRouter};
+use resource::Catalog;
+use rpc::client::ClusterKey;
+use rpc::{ClientConfig, QueueClient};
+use tokio::sync::Notify;
+
+/// Maximum notices an hour that one queue node sends the postmaster about one tenant's bounces. One
+/// sender without a mailbox can have thousands, and the first few tell the postmaster all there is.
+const NOTICES_PER_HOUR_MAX: u32 = 10;
+/// Maximum tenants whose notices are counted. A cluster has far fewer.
+const COUNTED_TENANTS_MAX: usize = 100_000;
+/// Minimum interval between attempts to load the SRS key.
+const KEY_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// What routing keeps across changes of the configuration.
+#[derive(Debug)]
+pub struct RoutingState {
+    srs_key: OnceLock<policy::SrsKey>,
+    /// Signalled when a bounce waits for the key.
+    needs_key: Notify,
+    notices: Mutex<Allowances<Box<str>>>,
+}
+
+impl Default for RoutingState {
+    fn default() -> RoutingState {
+        let hour = Duration::from_secs(3600);
+        RoutingState {
+            srs_key: OnceLock::new(),
+            needs_key: Notify::new(),
+            notices: Mutex::new(Allowances::new(hour, COUNTED_TENANTS_MAX)),
+        }
+    }
+}
+
+impl RoutingState {
+    /// Loads the SRS key once a bounce needs it. Only edge nodes create the key.
+    pub async fn load_srs_key(self: Arc<Self>, config: ClientConfig) {
+        self.needs_key.notified().await;
+        let (queue, stored) = (
+            QueueClient::new(config),
+            ClusterKey::<StoredSrsKey>::default(),
+        );
+        loop {
+            match stored.get_if_created(&queue).await {
+                Ok(Some(key)) => {
+                    self.srs_key.get_or_init(|| key.0.clone());
+                    return;
+                }
+                Ok(None) => {}
+                Err(error) => tracing::debug!(%error, "failed to load the SRS key; retrying"),
+            }
+            tokio::time::sleep(KEY_RETRY_DELAY).await;
+            self.needs_key.notified().await;
+        }
+    }
+}
+
+/// Routes the relay's own mail by one version of the configuration.
+#[derive(Debug)]
+pub struct CatalogRouter {
+    pub catalog: Arc<Catalog>,
+    /// The queue node's hostname.
+    pub hostname: Domain,
+    pub state: Arc<RoutingState>,
+}
+
+impl CatalogRouter {
+    fn resolve_srs(&self, address: &Mailbox) -> PolicyResult<Mailbox> {
+        let Some(key) = self.state.srs_key.get() else {
+            self.state.needs_key.notify_one();
+            return Err(Refusal::from_reply(Reply::try_again()));
+        };
+        policy::resolve_srs_recipient(&self.catalog, key, address, util::clock::unix_seconds())
+            .map_err(|error| Refusal::new(Reply::unknown_recipient(), error.to_string()))
+    }
+}
+
+impl OwnMailRouter for CatalogRouter {
+    fn route(&self, to: &Mailbox, is_own_sender: bool) -> OwnMailRoute {
+        let catalog = &*self.catalog;
+        let postmaster = catalog.postmaster();
+        let postmaster =
+            postmaster.and_then(|it| edge::postmaster_for(Some(catalog), &self.hostname, it, to));
+        let address = postmaster.as_ref().unwrap_or(to);
+        let item = || ItemEnvelope::new(address.destination(), vec![address.to_string().into()]);
+        match policy::route_own_mail(catalog, address, is_own_sender, |it| self.resolve_srs(it)) {
+            Ok(Some(recipients)) => OwnMailRoute::Items(group_into_items(&recipients)),
+            Ok(None) if postmaster.is_some() => OwnMailRoute::Items(vec![item()]),
+            Ok(None) => OwnMailRoute::Direct,
+            Err(refusal) if refusal.reply.is_transient() => OwnMailRoute::Unknown,
+            Err(refusal) => OwnMailRoute::Items(vec![ItemEnvelope {
+                failure: Some(item_failure(&refusal.reply)),
+                ..item()
+            }]),
+        }
+    }
+
+    fn postmaster_to_notify(
+        &self,
+        tenant: &str,
+        sender: &Mailbox,
+        now: Instant,
+    ) -> Option<Mailbox> {
+        // Every domain must have a postmaster (RFC 5321 section 4.5.1).
+        let of_domain = || Mailbox::parse(&format!("postmaster@{}", sender.destination()), false);
+        let declared = self
+            .catalog
+            .postmaster()
+            .map(|it| Mailbox::parse(it, false));
+        let postmaster = declared.and_then(Result::ok).or_else(|| of_domain().ok())?;
+        let mut notices = self.state.notices.lock();
+        (notices.try_take(tenant.into(), NOTICES_PER_HOUR_MAX, now)).then_some(postmaster)
+    }
+
+    fn has_own_servers(&self, destination: &str) -> bool {
+        let inbound = self.catalog.inbound_settings_for(destination);
+        inbound.is_some_and(|inbound| !inbound.targets.is_empty())
+    }
+}
+
+/// Puts the recipients that can share a transaction into one item. Each item belongs to the tenant
+/// of its alias, so that no other tenant sees the targets.
+fn group_into_items(recipients: &[QueuedRecipient]) -> Vec<ItemEnvelope> {
+    let (mut items, mut open) = (Vec::<ItemEnvelope>::new(), HashMap::new());
+    for one in recipients {
+        let (destination, admission) = (one.mailbox.destination(), &one.admission);
+        let original_domain = one.original.as_ref().map(Mailbox::destination);
+        let failure = one.failure.as_ref().map(|reply| &reply.text);
+        let key = (destination.clone(), admission, original_domain, failure);
+        let position = open.entry(key).or_insert(items.len());
+        if (items.get(*position)).is_none_or(|it| it.recipients.len() == RECIPIENTS_PER_ITEM_MAX) {
+            *position = items.len();
+            items.push(ItemEnvelope {
+                owner: Some(Arc::new(MailOwner {
+                    tenant: admission.tenant.clone(),
+                    class: admission.class.clone(),
+                    principal: Arc::default(),
+                })),
+                failure: one.failure.as_ref().map(item_failure),
+                ..ItemEnvelope::new(destination, Vec::new())
+            });
+        }
+        let item = &mut items[*position];
+        let number = item.recipients.len() as u32;
+        item.recipients.push(one.mailbox.to_string().into());
+        let original = one.original.as_ref();
+        (item.original_recipients).extend(original.map(|it| (number, it.to_string().into())));
+    }
+    items
+}
+
+fn item_failure(reply: &Reply) -> Arc<ItemFailure> {
+    Arc::new(ItemFailure {
+        code: reply.code,
+        enhanced: reply
+            .enhanced
+            .map(|it| it.to_string().into())
+            .unwrap_or_default(),
+        text: reply.text.as_ref().into(),
+    })
+}

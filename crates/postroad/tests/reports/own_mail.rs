@@ -1,0 +1,216 @@
+//! The relay's own mail: where bounces go, and who is told when they fail.
+
+use serde_json::Value;
+
+use super::forwarding::{in_tenant, message_from, relay_domain, sender_of};
+use super::hop::MockNextHop;
+use super::late::wait_until;
+use super::{ACCEPTS_7BIT_ONLY, RECIPIENT_REJECTING_CONFIG, submit_over_smtp};
+use crate::world::{RelayProcess, TestEnv};
+
+const OUTBOUND: &str = "outbound: {networks: [127.0.0.1/32], dkim: {mode: 'Off'}}";
+/// An address whose server refuses all mail.
+const GONE: &str = "gone@example.com";
+
+fn inbound(hop: &MockNextHop, more: &str) -> String {
+    let port = hop.port;
+    format!("inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}], {more}}}")
+}
+
+fn resource(kind: &str, spec: &str) -> String {
+    format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: one}}\nspec: {spec}\n---\n"
+    )
+}
+
+struct Relay {
+    env: TestEnv,
+    _process: RelayProcess,
+    _refusing: MockNextHop,
+}
+
+impl Relay {
+    /// Starts a relay for which `example.com` refuses all mail.
+    fn start(resources: &[String]) -> Relay {
+        let refusing = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
+        let env = TestEnv::new(refusing.port);
+        env.write_resource_file("more", &resources.concat());
+        let process = env.start_relay(&[]);
+        wait_until("the newest storage version", || {
+            let status = env.run_postroad(&["upgrade"]).stdout;
+            status.starts_with(b"the latest storage format is active")
+        });
+        Relay {
+            env,
+            _process: process,
+            _refusing: refusing,
+        }
+    }
+
+    fn send(&self, from: &str, to: &str) -> String {
+        submit_over_smtp(&self.env, from, to, &message_from(from)).1
+    }
+
+    /// Waits for `count` events that match the flags of `postroad log`, and returns them.
+    fn events(&self, flags: &str, count: usize) -> Vec<Value> {
+        let command = format!("log -o json {flags}");
+        let mut events = Vec::new();
+        wait_until(&command, || {
+            let output = self.env.run_postroad(&Vec::from_iter(command.split(' ')));
+            let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+            events = lines.map(Result::unwrap).collect();
+            events.len() >= count
+        });
+        events
+    }
+}
+
+#[test]
+fn a_bounce_follows_aliases_catch_alls_and_srs_addresses() {
+    let [boxes, away] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
+    let aliases =
+        "aliases: {entries: [{name: sales, to: [ann]}, {name: out, to: [bob@away.example]}]}";
+    let relay = Relay::start(&[
+        relay_domain(
+            "shop.example",
+            &format!("{}, {OUTBOUND}, {aliases}", inbound(&boxes, "")),
+        ),
+        relay_domain(
+            "old.example",
+            "inbound: {}, aliases: {catchAll: ['@shop.example']}",
+        ),
+        relay_domain(
+            "cron.example",
+            &format!("{OUTBOUND}, aliases: {{entries: [{{name: root, to: [ops@shop.example]}}]}}"),
+        ),
+        resource(
+            "DeliveryPool",
+            &format!(
+                "{{egress: {{smartHost: {{host: 127.0.0.1, port: {}}}}}}}",
+                away.port
+            ),
+        ),
+    ]);
+    for (sender, expected) in [
+        ("sales@shop.example", "ann"),
+        ("kim@old.example", "kim"),
+        ("root@cron.example", "ops"),
+    ] {
+        relay.send(sender, GONE);
+        let bounce = boxes.next_attempt();
+        assert_eq!(bounce.rcpt, format!("RCPT TO:<{expected}@shop.example>"));
+        assert!(bounce.content.contains(GONE), "{bounce:?}");
+    }
+
+    relay.send("pat@origin.example", "out@shop.example");
+    let forwarded = away.next_attempt();
+    relay.send(sender_of(&forwarded), GONE);
+    let bounce = away.next_attempt();
+    assert_eq!(bounce.rcpt, "RCPT TO:<pat@origin.example>");
+    assert_eq!(sender_of(&bounce), "");
+}
+
+#[test]
+fn a_refused_alias_target_bounces_and_a_refused_archive_does_not() {
+    let [boxes, partner] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
+    let shop = format!(
+        "{}, {OUTBOUND}, aliases: {{entries: [{{name: team, to: [kim@partner.example, left@partner.example]}}]}}",
+        inbound(&boxes, "archive: vault@partner.example")
+    );
+    let listed = inbound(&partner, "recipients: {mode: List, list: [kim]}");
+    let relay = Relay::start(&[
+        relay_domain("shop.example", &shop),
+        in_tenant("partner", &relay_domain("partner.example", &listed)),
+    ]);
+    relay.send("ann@shop.example", "team@shop.example");
+    assert_eq!(partner.next_attempt().rcpt, "RCPT TO:<kim@partner.example>");
+    let bounce = boxes.next_attempt().content;
+    assert!(
+        bounce.contains("Final-Recipient: rfc822; left@partner.example"),
+        "{bounce}"
+    );
+    assert!(!bounce.contains("vault"), "{bounce}");
+
+    let failed = relay.events("--tenant default --result bounced", 2);
+    let failed = failed
+        .iter()
+        .map(|it| format!("{} {}", it["recipient"], it["is_archive"]));
+    assert_eq!(
+        Vec::from_iter(failed),
+        [
+            "\"left@partner.example\" false",
+            "\"vault@partner.example\" true"
+        ]
+    );
+    let report = relay.env.run_postroad(&["report", "-o", "json"]).stdout;
+    let report: Value = serde_json::from_slice(&report).unwrap();
+    assert_eq!(report["total"]["bounced"], 1, "{report}");
+}
+
+#[test]
+fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
+    let office = MockNextHop::start(ACCEPTS_7BIT_ONLY);
+    let no_boxes = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
+    let relay = Relay::start(&[
+        relay_domain(
+            "shop.example",
+            &format!("{}, {OUTBOUND}", inbound(&no_boxes, "")),
+        ),
+        relay_domain("bare.example", &format!("inbound: {{recipients: {{mode: List, list: [ann]}}}}, {OUTBOUND}")),
+        relay_domain(
+            "office.example",
+            &format!(
+                "{}, aliases: {{entries: [{{name: mail, to: [eve]}}]}}",
+                inbound(&office, "")
+            ),
+        ),
+        resource("EdgePool", "{postmaster: mail@office.example}"),
+    ]);
+    let undelivered = "--class bounce --result bounced";
+    relay.send("stranger@example.com", GONE);
+    relay.events(undelivered, 1);
+
+    // The first bounce is refused by a server, and the second by the relay itself.
+    for sender in ["noreply@shop.example", "noreply@bare.example"] {
+        let id = relay.send(sender, GONE);
+        let notice = office.next_attempt();
+        assert_eq!(notice.rcpt, "RCPT TO:<eve@office.example>");
+        assert_eq!(sender_of(&notice), "");
+        for (text, is_named) in [(sender, true), (&id, true), (GONE, false), ("order", false)] {
+            assert_eq!(
+                notice.content.contains(text),
+                is_named,
+                "{text}: {notice:?}"
+            );
+        }
+    }
+
+    for _ in 0..13 {
+        relay.send("noreply@shop.example", GONE);
+    }
+    relay.events(undelivered, 16);
+    let metrics = relay.env.http_get("/metrics");
+    for line in [
+        "postroad_reports_undelivered_total 16\n",
+        "postroad_postmaster_notices_total{outcome=\"limited\"} 5\n",
+    ] {
+        assert!(metrics.contains(line), "{line}: {metrics}");
+    }
+}
+
+#[test]
+fn a_notice_that_fails_causes_no_further_mail() {
+    let no_boxes = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
+    let shop = format!("{}, {OUTBOUND}", inbound(&no_boxes, ""));
+    let relay = Relay::start(&[relay_domain("shop.example", &shop)]);
+    relay.send("noreply@shop.example", GONE);
+    relay.events("--class bounce --result bounced", 2);
+    // Further mail would have been queued by the same log entry as the second failure.
+    let queued = relay.events("--class bounce --result accepted", 2);
+    let queued = Vec::from_iter(queued.iter().map(|it| &it["recipient"]));
+    assert_eq!(queued.len(), 2, "{queued:?}");
+    assert!(
+        queued.contains(&&"postmaster@shop.example".into()),
+        "{queued:?}"
+    );
+}

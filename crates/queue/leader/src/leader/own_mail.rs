@@ -1,0 +1,297 @@
+//! Addresses the mail that the relay itself writes, and tells the postmaster when a bounce fails.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::{Bytes, BytesMut};
+use message::dsn::ComposedDsn;
+use message::{Digest, Mailbox, Ulid};
+use queue::version::{FULL_ACCOUNTING_VERSION, SEND_OPTIONS_VERSION};
+use queue::{
+    Annotations, ItemEnvelope, ItemFailure, ItemId, MailOwner, Message, MessageEnvelope,
+    MessageOrigin, QueuedDsn, RecipientId, RecipientResult, SendOptions, Timestamp,
+};
+use rand::RngExt;
+use resource::BOUNCE_MAIL_CLASS;
+
+use super::{Leader, message_items};
+use crate::dsn::{DsnSubject, domain_of, log_undeliverable_dsn};
+use crate::notice::PostmasterNotice;
+use crate::{OwnMailRoute, ShardRows};
+
+/// Maximum bytes that the addresses of one DSN or notice take in a log entry. An entry has room for
+/// 256 KiB, and may hold a bounce, a success notification and a notice. About 800 addresses fit.
+const ROUTE_BYTES_MAX: usize = 64 << 10;
+/// How long a bounce waits for aliases or a key that this node has not loaded, in ms. It then goes
+/// to the address as given, because the table may be missing for good.
+const ROUTE_WAIT_MS_MAX: u64 = 60 * 60 * 1000;
+
+/// Where the DSNs about one message go.
+pub(super) struct DsnAddress {
+    pub(super) to: Mailbox,
+    pub(super) route: OwnMailRoute,
+    /// A client of the relay submitted the message.
+    pub(super) is_own_sender: bool,
+    /// The shard's active state machine version.
+    pub(super) version: u32,
+}
+
+/// The DSNs and notices of one log entry, with their bodies.
+#[derive(Default)]
+pub(super) struct OwnMail {
+    pub(super) messages: Vec<QueuedDsn>,
+    pub(super) data: BytesMut,
+}
+
+impl OwnMail {
+    pub(super) fn push(&mut self, (message, body): (QueuedDsn, Bytes)) {
+        let offset = self.data.len() as u64;
+        self.data.extend_from_slice(&body);
+        self.messages.push(QueuedDsn { offset, ..message });
+    }
+}
+
+/// The envelope of a message that the leader writes.
+pub(super) struct OwnEnvelope<'a> {
+    pub(super) id: Ulid,
+    pub(super) tenant: &'a Arc<str>,
+    /// The class of the mail that it is about, which applies before version 7.
+    pub(super) class: &'a Arc<str>,
+    pub(super) priority: i8,
+    pub(super) trace_context: Arc<str>,
+    pub(super) subject: DsnSubject<'a>,
+}
+
+impl DsnAddress {
+    /// Returns the items to queue, in a form that the active version stores.
+    pub(super) fn items(&self) -> Vec<ItemEnvelope> {
+        let direct = ItemEnvelope::new(self.to.destination(), vec![self.to.to_string().into()]);
+        let mut items = match &self.route {
+            OwnMailRoute::Items(items) if self.version >= SEND_OPTIONS_VERSION => items.clone(),
+            _ => return vec![direct],
+        };
+        if items
+            .iter()
+            .map(ItemEnvelope::encoded_len_max)
+            .sum::<usize>()
+            > ROUTE_BYTES_MAX
+        {
+            let failure = Some(Arc::new(ItemFailure {
+                code: 550,
+                enhanced: "5.5.3".into(),
+                text: "the address is an alias for too many addresses to receive bounces".into(),
+            }));
+            items = vec![ItemEnvelope {
+                failure,
+                ..direct.clone()
+            }];
+        }
+        if self.version >= FULL_ACCOUNTING_VERSION {
+            for owner in items.iter_mut().filter_map(|item| item.owner.as_mut()) {
+                *owner = Arc::new(MailOwner {
+                    class: BOUNCE_MAIL_CLASS.into(),
+                    ..MailOwner::clone(owner)
+                });
+            }
+        } else {
+            items.retain(|item| item.failure.is_none());
+        }
+        if items.is_empty() {
+            vec![direct]
+        } else {
+            items
+        }
+    }
+}
+
+impl Leader {
+    /// Routes mail for `to`.
+    pub(super) fn address(&self, to: Mailbox, is_own_sender: bool, version: u32) -> DsnAddress {
+        let router = self.policy.reports.router.as_ref();
+        DsnAddress {
+            route: router.map_or(OwnMailRoute::Direct, |it| it.route(&to, is_own_sender)),
+            to,
+            is_own_sender,
+            version,
+        }
+    }
+
+    /// Returns where the DSNs about a message go, or `None` if it gets none.
+    pub(super) fn dsn_address(
+        &self,
+        id: Ulid,
+        message: &Message,
+        rows: &mut impl ShardRows,
+    ) -> Option<DsnAddress> {
+        let to = Mailbox::parse(&message.return_path, true).ok();
+        let to = to.filter(|_| !message.is_dsn)?;
+        // Mail for another tenant's inbound domain has no principal, but names its submitter.
+        let is_own_sender = !message.origin.principal.is_empty()
+            || Annotations::load(id, message, rows)
+                .is_some_and(|it| !it.submitter_tenant.is_empty())
+            || (message_items(id, message, rows).iter())
+                .any(|(_, item)| !item.principal(message).is_empty());
+        Some(self.address(to, is_own_sender, rows.shard_state().active_version()))
+    }
+
+    /// Returns whether a message's DSN must wait until its route is known. The timer scan finds it
+    /// again.
+    pub(super) fn awaits_route(
+        &mut self,
+        id: Ulid,
+        message: &Message,
+        rows: &mut impl ShardRows,
+        now: Instant,
+    ) -> bool {
+        let time = self.cluster_time(now);
+        let due = message.pending_dsn.map(|pending| pending.due);
+        due.is_none_or(|due| time < due.plus_ms(ROUTE_WAIT_MS_MAX))
+            && (self.dsn_address(id, message, rows))
+                .is_some_and(|address| address.route == OwnMailRoute::Unknown)
+    }
+
+    /// Returns a new message ID in the shard of `sibling`.
+    pub(super) fn new_message_id(&mut self, sibling: Ulid, now: Instant) -> Ulid {
+        let id = Ulid::from_parts(self.wall_ms(now), self.rng.random::<u128>());
+        message::in_shard_of(id, sibling)
+    }
+
+    /// Turns a composed DSN or notice into a message to queue, and its body.
+    pub(super) fn own_message(
+        &mut self,
+        envelope: OwnEnvelope<'_>,
+        address: &DsnAddress,
+        composed: ComposedDsn,
+        now: Instant,
+    ) -> (QueuedDsn, Bytes) {
+        let body = Bytes::from(composed.bytes);
+        let facts = MessageEnvelope {
+            message: envelope.id,
+            tenant: envelope.tenant.clone(),
+            class: match address.version >= FULL_ACCOUNTING_VERSION {
+                true => BOUNCE_MAIL_CLASS.into(),
+                false => envelope.class.clone(),
+            },
+            priority: envelope.priority,
+            return_path: "".into(),
+            items: address.items(),
+            size: body.len() as u64,
+            digest: Digest::compute(&body),
+            head: None,
+            header_size: composed.header_size as u32,
+            // The only non-ASCII part of a DSN is the address it is sent to.
+            eight_bit: composed.smtputf8,
+            smtputf8: composed.smtputf8,
+            chunks: 0,
+            origin: Arc::new(MessageOrigin {
+                message_id: composed.message_id,
+                meta: envelope.subject.to_meta(),
+                ..MessageOrigin::default()
+            }),
+            trace_context: envelope.trace_context,
+            arrived: Timestamp(envelope.id.timestamp_ms()),
+            dsn: None,
+            options: SendOptions::default(),
+        };
+        let time = self.cluster_time(now);
+        let queued = QueuedDsn {
+            facts,
+            offset: 0,
+            expires: self.policy.retry.expiry_time(time),
+        };
+        (queued, body)
+    }
+
+    /// Handles a queued DSN whose item fails. `result` is that of the attempt that has just ended.
+    /// Returns the notice to queue with the failure, if one is due.
+    pub(super) fn give_up_dsn(
+        &mut self,
+        item: ItemId,
+        dsn: &Message,
+        result: Option<&RecipientResult>,
+        rows: &mut impl ShardRows,
+        now: Instant,
+    ) -> OwnMail {
+        let first = rows.recipients().get(&RecipientId { item, number: 0 });
+        let result = result.or(first.as_ref().and_then(|it| it.result.as_ref()));
+        let failed = (item.message, &dsn.tenant, &*dsn.origin);
+        let version = rows.shard_state().active_version();
+        let mut mail = OwnMail::default();
+        self.report_undelivered_dsn(failed, result, version, &mut mail, now);
+        mail
+    }
+
+    /// Adds a new DSN to `mail`, and a notice too if the relay itself refuses all its recipients.
+    pub(super) fn push_dsn(
+        &mut self,
+        (dsn, body): (QueuedDsn, Bytes),
+        version: u32,
+        mail: &mut OwnMail,
+        now: Instant,
+    ) {
+        let facts = &dsn.facts;
+        let failures = facts.items.iter().map(|item| item.failure.as_ref());
+        let failures: Option<Vec<_>> = failures.collect();
+        if let Some(failure) = failures.and_then(|all| all.first().map(|it| it.to_result(0))) {
+            let failed = (facts.message, &facts.tenant, &*facts.origin);
+            self.report_undelivered_dsn(failed, Some(&failure), version, mail, now);
+        }
+        mail.push((dsn, body));
+    }
+
+    /// Logs and counts a DSN that has failed, and adds a notice to `mail` if it was a bounce for one
+    /// of the relay's own senders.
+    fn report_undelivered_dsn(
+        &mut self,
+        (bounce, tenant, origin): (Ulid, &Arc<str>, &MessageOrigin),
+        result: Option<&RecipientResult>,
+        version: u32,
+        mail: &mut OwnMail,
+        now: Instant,
+    ) {
+        log_undeliverable_dsn(bounce, origin, result);
+        let settings = self.policy.reports.clone();
+        let (Some(router), Some(subject)) = (&settings.router, DsnSubject::of(origin)) else {
+            return;
+        };
+        let Some(Ok(sender)) = subject.own_sender.map(|it| Mailbox::parse(it, true)) else {
+            return;
+        };
+        let postmaster = router.postmaster_to_notify(tenant, &sender, now);
+        let outcome = postmaster.as_ref().map_or("limited", |_| "queued");
+        metrics::counter!("postroad_postmaster_notices_total", "outcome" => outcome).increment(1);
+        let Some(postmaster) = postmaster else {
+            return;
+        };
+        let id = self.new_message_id(bounce, now);
+        let domain = domain_of(subject.own_sender.unwrap_or_default());
+        let composed = PostmasterNotice {
+            id,
+            domain: (settings
+                .reports
+                .choose_sender_domain(tenant, &[domain], domain))
+            .domain,
+            postmaster: &postmaster,
+            now_ms: id.timestamp_ms(),
+            original: subject.original,
+            sender: &sender,
+            bounce,
+            result,
+        }
+        .compose();
+        let envelope = OwnEnvelope {
+            id,
+            tenant,
+            class: &BOUNCE_MAIL_CLASS.into(),
+            priority: 0,
+            trace_context: Arc::default(),
+            subject: DsnSubject {
+                own_sender: None,
+                ..subject
+            },
+        };
+        let address = self.address(postmaster, true, version);
+        let notice = self.own_message(envelope, &address, composed, now);
+        self.push_dsn(notice, version, mail, now);
+    }
+}
