@@ -561,6 +561,12 @@ pub struct SettleItem {
     pub reports: ::prost::alloc::vec::Vec<ReportFacts>,
     #[prost(bool, tag = "8")]
     pub give_up: bool,
+    /// The item was returned mail for this address, and the message gets `forwarded_items` in its
+    /// place. Requires state machine version 7.
+    #[prost(string, tag = "9")]
+    pub forward_to: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "10")]
+    pub forwarded_items: ::prost::alloc::vec::Vec<ItemFacts>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecipientResult {
@@ -616,6 +622,10 @@ pub struct RecipientResult {
     /// The local IP address of the connection. The leader clears it before state machine version 6.
     #[prost(string, tag = "18")]
     pub source_address: ::prost::alloc::string::String,
+    /// In a `SettleRequest`, asks the queue to pass returned mail on to this original sender. Requires
+    /// state machine version 7.
+    #[prost(string, tag = "19")]
+    pub forward_to: ::prost::alloc::string::String,
 }
 /// A DSN. The leader creates it as a separate message, in the same shard as the original message.
 #[derive(Clone, PartialEq, ::prost::Message)]

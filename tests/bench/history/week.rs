@@ -204,6 +204,7 @@ impl GeneratedMessage {
             retry_at: retry,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         }])
     }
 }

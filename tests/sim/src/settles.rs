@@ -98,6 +98,7 @@ impl Simulation {
             retry_at: None,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         };
         let someone = self.rng.below(self.replicas.len() as u64) as usize;
         // Simulate a redirect to a former leader.

@@ -127,7 +127,11 @@ impl DeliveryItem {
     /// allowance must not stop and which takes nothing from the tenants' allowance.
     pub(crate) fn is_exempt_from_warm_up(&self) -> bool {
         let message = self.handout.message.as_ref();
-        message.is_some_and(|message| message.is_archive || message.is_report)
+        message.is_some_and(|message| {
+            let is_returned =
+                message.class == resource::BOUNCE_MAIL_CLASS && !message.has_principal;
+            message.is_archive || message.is_report || is_returned && message.return_path.is_empty()
+        })
     }
 
     /// Returns the tenant that owns the message.

@@ -169,7 +169,7 @@ fn multipart_report(subtype: &str, fields: &str) -> String {
     )
 }
 
-fn build_bounce_message(recipient: &str) -> String {
+pub(super) fn build_bounce_message(recipient: &str) -> String {
     multipart_report(
         "delivery-status",
         &format!("Final-Recipient: rfc822; {recipient}\r\nAction: failed\r\nStatus: 5.1.1"),

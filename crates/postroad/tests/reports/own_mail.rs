@@ -32,10 +32,33 @@ struct Relay {
 impl Relay {
     /// Starts a relay for which `example.com` refuses all mail.
     fn start(resources: &[String]) -> Relay {
+        Relay::start_with(resources, |env| env.start_relay(&[]))
+    }
+
+    /// Like [`Relay::start`], with the configuration stored in the queue.
+    fn start_and_apply(resources: &[String]) -> Relay {
+        Relay::start_with(resources, |env| {
+            let process = env.start_relay_without_files();
+            let dir = env.resource_dir();
+            let apply = ["apply", "-f", dir.to_str().unwrap()];
+            wait_until("`apply` to succeed", || {
+                env.run_postroad(&apply).status.success()
+            });
+            wait_until("all roles to have the configuration", || {
+                let status = env.run_postroad(&["config", "status", "-o", "json"]).stdout;
+                let status: Value = serde_json::from_slice(&status).unwrap_or_default();
+                let nodes = status["nodes"].as_array().into_iter().flatten();
+                nodes.filter(|node| node["current"] == true).count() == 3
+            });
+            process
+        })
+    }
+
+    fn start_with(resources: &[String], start: impl FnOnce(&TestEnv) -> RelayProcess) -> Relay {
         let refusing = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
         let env = TestEnv::new(refusing.port);
         env.write_resource_file("more", &resources.concat());
-        let process = env.start_relay(&[]);
+        let process = start(&env);
         wait_until("the newest storage version", || {
             let status = env.run_postroad(&["upgrade"]).stdout;
             status.starts_with(b"the latest storage format is active")
@@ -70,7 +93,7 @@ fn a_bounce_follows_aliases_catch_alls_and_srs_addresses() {
     let [boxes, away] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
     let aliases =
         "aliases: {entries: [{name: sales, to: [ann]}, {name: out, to: [bob@away.example]}]}";
-    let relay = Relay::start(&[
+    let relay = Relay::start_and_apply(&[
         relay_domain(
             "shop.example",
             &format!("{}, {OUTBOUND}, {aliases}", inbound(&boxes, "")),
@@ -156,7 +179,10 @@ fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
             "shop.example",
             &format!("{}, {OUTBOUND}", inbound(&no_boxes, "")),
         ),
-        relay_domain("bare.example", &format!("inbound: {{recipients: {{mode: List, list: [ann]}}}}, {OUTBOUND}")),
+        relay_domain(
+            "bare.example",
+            &format!("inbound: {{recipients: {{mode: List, list: [ann]}}}}, {OUTBOUND}"),
+        ),
         relay_domain(
             "office.example",
             &format!(
@@ -213,4 +239,26 @@ fn a_notice_that_fails_causes_no_further_mail() {
         queued.contains(&&"postmaster@shop.example".into()),
         "{queued:?}"
     );
+}
+
+#[test]
+fn a_late_bounce_follows_the_aliases_of_the_original_sender() {
+    let [boxes, away] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
+    let shop = format!(
+        "{}, outbound: {{networks: [127.0.0.1/32], dkim: {{mode: 'Off'}}, \
+         returnPath: {{domain: bounces.shop.example}}, smartHosts: [{{host: 127.0.0.1, port: {}}}]}}, \
+         aliases: {{entries: [{{name: sales, to: [ann]}}]}}",
+        inbound(&boxes, ""),
+        away.port
+    );
+    let relay = Relay::start(&[relay_domain("shop.example", &shop)]);
+    relay.send("sales@shop.example", "bob@away.example");
+    let sent = away.next_attempt();
+    let bounce = super::late::build_bounce_message("bob@away.example");
+    submit_over_smtp(&relay.env, "", sender_of(&sent), &bounce);
+    let passed_on = boxes.next_attempt();
+    assert_eq!(passed_on.rcpt, "RCPT TO:<ann@shop.example>");
+    assert_eq!(sender_of(&passed_on), "");
+    let delivered = relay.events("--class bounce --result delivered", 1);
+    assert_eq!(delivered[0]["original_recipient"], "sales@shop.example");
 }

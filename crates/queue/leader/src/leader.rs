@@ -1284,6 +1284,7 @@ impl Leader {
             retry_at: Some(self.lost_attempt_retry_time(cx.now)),
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         };
         if !planted(Bug::TakesBackBlindly) {
             self.revoking_leases.insert((failure.item, failure.token));
@@ -1799,10 +1800,9 @@ impl Leader {
                 .out
                 .respond_to_settle(request, SettleOutcome::AlreadyTerminal);
         };
-        let success = item
-            .results
-            .iter()
-            .any(|r| r.verdict == DeliveryVerdict::Delivered);
+        let mut results = item.results.iter();
+        let success =
+            results.any(|r| r.verdict == DeliveryVerdict::Delivered) && item.forward.is_none();
         let refused = !is_leased_with_token(&row.state, item.token) && !success;
         if refused && !planted(Bug::PassesStale) {
             return cx.out.respond_to_settle(request, SettleOutcome::Fenced);
@@ -1815,6 +1815,8 @@ impl Leader {
                 .out
                 .respond_to_settle(request, SettleOutcome::AlreadyTerminal);
         };
+        let version = cx.rows.shard_state().active_version();
+        self.route_returned_mail(&mut item, row.tenant(&message), version);
         self.decide_retry(&mut item, &row, &message, cx.now);
         if item.give_up && is_leased_with_token(&row.state, item.token) {
             self.log_given_up(item.item, &row, &message, &item.results, cx);
@@ -1854,8 +1856,10 @@ impl Leader {
         cx: &LeaderContext<'_, R>,
     ) -> bool {
         let delivered = |result: &RecipientResult| result.verdict == DeliveryVerdict::Delivered;
-        let is_done =
-            item.retry_at.is_none() && !item.give_up && item.results.iter().all(delivered);
+        let is_done = item.retry_at.is_none()
+            && !item.give_up
+            && item.forward.is_none()
+            && item.results.iter().all(delivered);
         let is_late = !is_leased_with_token(&row.state, item.token);
         !is_done
             || is_late
@@ -3312,6 +3316,7 @@ impl DeliveryResultBatch {
         self.data.extend_from_slice(report);
         self.result_bytes += item.results.iter().map(result_bytes).sum::<usize>();
         let queued = item.reports.iter().flat_map(|report| &report.facts.items);
+        let queued = queued.chain(item.forward.iter().flat_map(|forward| &forward.items));
         self.result_bytes += queued.map(ItemEnvelope::encoded_len_max).sum::<usize>();
         self.items.push(item);
         self.requests.push(request);

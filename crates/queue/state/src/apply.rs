@@ -22,9 +22,9 @@ use crate::{
     AdminAction, AdminActionOutcome, AdminItemsCommand, Annotations, AppendCommand,
     AppendTimeLeaseGrant, BodyExtent, CarriedOverLease, ChunkedUpload, Command, DedupeExpiryKey,
     DedupeRecord, DeliveryVerdict, DestinationItemCounts, DsnItemRecipients, DueIndexKey, Effect,
-    Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState, ItemTimerCommand, LeaseBatch,
-    LeaseGrantBatch, LeaseSession, LeaseSessionId, LeaseToken, LeasedItemRow, LogEntry, Message,
-    MessageDsnCommand, MessageEnvelope, MessageOutcome, OpenSession, PendingAdminAction,
+    Forward, Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState, ItemTimerCommand,
+    LeaseBatch, LeaseGrantBatch, LeaseSession, LeaseSessionId, LeaseToken, LeasedItemRow, LogEntry,
+    Message, MessageDsnCommand, MessageEnvelope, MessageOutcome, OpenSession, PendingAdminAction,
     PendingDsn, QueuedDsn, Recipient, RecipientId, RecipientResult, Rows, Schedule, SettleOutcome,
     ShardState, TimerKey, Timestamp, version,
 };
@@ -364,6 +364,7 @@ impl ShardApplier<'_> {
             retry_at: None,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         };
         self.settle_under_current_lease(&refusal, &before, &message);
     }
@@ -1180,11 +1181,50 @@ impl ShardApplier<'_> {
                 if (session == settle.session && token == settle.token)
                     || planted(PlantedBug::StaleResultApplied) =>
             {
+                if !self.add_forwarded_items(settle, &before, &message) {
+                    return SettleOutcome::Fenced;
+                }
                 self.settle_under_current_lease(settle, &before, &message);
                 SettleOutcome::Applied
             }
+            // Nothing was sent, so the item's next attempt can ask again.
+            _ if settle.forward.is_some() => SettleOutcome::Fenced,
             _ => self.settle_under_stale_lease(settle, &before, &message),
         }
+    }
+
+    /// Adds the items that take the place of forwarded mail, unless it is being dropped. Returns
+    /// false if the result asks for forwarding but has no usable items.
+    fn add_forwarded_items(
+        &mut self,
+        settle: &ItemDeliveryReport,
+        before: &Item,
+        message: &Message,
+    ) -> bool {
+        let Some(forward) = &settle.forward else {
+            return true;
+        };
+        if before.pending_action == Some(PendingAdminAction::Drop) {
+            return true;
+        }
+        let first = Forward::first_item_number(settle.item);
+        let Some(first) = first.filter(|_| !forward.items.is_empty()) else {
+            return false;
+        };
+        let ids = (first..).map(|number| ItemId {
+            number,
+            ..settle.item
+        });
+        let mut message = message.clone();
+        message.items_left += forward.items.len() as u32;
+        for (id, item) in ids.clone().zip(&forward.items) {
+            self.create_item(id, item, &message, &[]);
+        }
+        self.rows.messages().put(settle.item.message, message);
+        for (id, item) in ids.zip(&forward.items) {
+            self.apply_initial_failure(id, item);
+        }
+        true
     }
 
     /// Applies all results of a delivery attempt that ran under the item's current lease.

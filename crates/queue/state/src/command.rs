@@ -430,6 +430,27 @@ pub struct ItemDeliveryReport {
     pub give_up: bool,
     /// DSNs to queue, but only if applying these results makes a recipient fail.
     pub reports: Vec<QueuedDsn>,
+    /// Set if the item is returned mail that the queue passes on. Requires state machine version 7.
+    pub forward: Option<Box<Forward>>,
+}
+
+/// Passes mail that was sent to a signed return path on to the original sender. Only a delivery
+/// node can find that sender, and only the leader can apply the sender's aliases.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Forward {
+    /// The original sender.
+    pub to: Arc<str>,
+    /// The items that the message gets in place of the settled one, as decided by the leader.
+    pub items: Vec<ItemEnvelope>,
+}
+
+impl Forward {
+    /// Returns the number of the first item that replaces `item`, or `None` if `item` is itself a
+    /// replacement. Each appended item has its own range, above those of all appended items.
+    pub fn first_item_number(item: ItemId) -> Option<u32> {
+        const RANGE: u32 = 1 << 15;
+        (item.number < RANGE).then(|| (item.number + 1) * RANGE)
+    }
 }
 
 /// The outcome for one recipient in one attempt.

@@ -19,7 +19,8 @@
 //!   its addresses before rewriting, an item its own envelope sender, and a result the address that
 //!   it was sent from.
 //! - Version 7: an item may start out failed, and may be an archive copy. Time on hold extends an
-//!   item's lifetime. A DSN that fails may queue a notice for the postmaster.
+//!   item's lifetime. A DSN that fails may queue a notice for the postmaster. A delivery result
+//!   may add items to its message.
 
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{PlantedBug, planted};
@@ -73,6 +74,9 @@ impl Command {
             }
             Command::Append(append) => append.facts.min_version(),
             Command::Admin(admin) if admin.wall_time.is_some() => SEND_OPTIONS_VERSION,
+            Command::Settle(items) if items.iter().any(|item| item.forward.is_some()) => {
+                FULL_ACCOUNTING_VERSION
+            }
             Command::Settle(items) => {
                 let mut results = items.iter().flat_map(|item| &item.results);
                 if results.any(|result| !result.source_address.is_empty()) {

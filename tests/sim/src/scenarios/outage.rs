@@ -146,6 +146,7 @@ impl OutageScenario {
             retry_at: None,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         };
         let size = handout.message.as_ref().map_or(0, |message| message.size);
         self.requests += 1;

@@ -258,6 +258,7 @@ impl ShardFixture {
             retry_at: None,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         };
         let request = self.seconds;
         self.with_leader(|leader, cx| leader.handle_delivery_result(settle, request, cx));

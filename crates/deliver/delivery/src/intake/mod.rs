@@ -14,6 +14,7 @@ use feedback::FeedbackDisposition;
 use futures::FutureExt;
 use message::Mailbox;
 use proto::v1;
+use proto::version::FULL_ACCOUNTING;
 use resource::{Catalog, Target};
 use rpc::QueueClient;
 use suppression::SuppressionChecker;
@@ -247,6 +248,20 @@ impl LeasedItemIntake {
         mut work: DeliveryItem,
         sender: &Mailbox,
     ) {
+        // Only the queue knows the aliases, and which pool may send for the tenant.
+        let domain = sender.destination();
+        let needs_queue = catalog.pool_assignments().divides_mail()
+            || (catalog.aliases_for(domain.as_str(), Some(work.tenant()))).is_some();
+        if needs_queue && self.queue.current_topology().state_machine() >= FULL_ACCOUNTING {
+            let results = work.results_for_all(&v1::RecipientResult {
+                verdict: v1::Verdict::Delivered.into(),
+                enhanced: "2.0.0".into(),
+                text: "queued for the original sender".into(),
+                forward_to: sender.to_string(),
+                ..Default::default()
+            });
+            return self.outcomes.finish_attempt(work, results, None);
+        }
         for recipient in &mut work.handout.recipients {
             recipient.address = sender.to_string();
             recipient.dsn = None;

@@ -8,8 +8,9 @@ use message::dsn::ComposedDsn;
 use message::{Digest, Mailbox, Ulid};
 use queue::version::{FULL_ACCOUNTING_VERSION, SEND_OPTIONS_VERSION};
 use queue::{
-    Annotations, ItemEnvelope, ItemFailure, ItemId, MailOwner, Message, MessageEnvelope,
-    MessageOrigin, QueuedDsn, RecipientId, RecipientResult, SendOptions, Timestamp,
+    Annotations, DeliveryVerdict, Forward, ItemDeliveryReport, ItemEnvelope, ItemFailure, ItemId,
+    MailOwner, Message, MessageEnvelope, MessageOrigin, QueuedDsn, RecipientId, RecipientResult,
+    SendOptions, Timestamp,
 };
 use rand::RngExt;
 use resource::BOUNCE_MAIL_CLASS;
@@ -148,6 +149,44 @@ impl Leader {
         due.is_none_or(|due| time < due.plus_ms(ROUTE_WAIT_MS_MAX))
             && (self.dsn_address(id, message, rows))
                 .is_some_and(|address| address.route == OwnMailRoute::Unknown)
+    }
+
+    /// Decides which items take the place of returned mail that a delivery node asks to forward. If
+    /// that is not possible now, its result becomes a deferral.
+    pub(super) fn route_returned_mail(
+        &self,
+        report: &mut ItemDeliveryReport,
+        tenant: &Arc<str>,
+        version: u32,
+    ) {
+        let Some(mut forward) = report.forward.take() else {
+            return;
+        };
+        let to = Mailbox::parse(&forward.to, true).ok();
+        let address = to
+            .map(|to| self.address(to, true, version))
+            .filter(|address| {
+                address.route != OwnMailRoute::Unknown
+                    && version >= FULL_ACCOUNTING_VERSION
+                    && Forward::first_item_number(report.item).is_some()
+            });
+        let Some(address) = address else {
+            for result in &mut report.results {
+                (result.verdict, result.enhanced) = (DeliveryVerdict::Deferred, "4.3.0".into());
+                result.text = "the queue cannot apply the original sender's aliases yet".into();
+            }
+            return;
+        };
+        let owner = Arc::new(MailOwner {
+            tenant: tenant.clone(),
+            class: BOUNCE_MAIL_CLASS.into(),
+            principal: Arc::default(),
+        });
+        forward.items = address.items();
+        for item in &mut forward.items {
+            item.owner.get_or_insert_with(|| owner.clone());
+        }
+        report.forward = Some(forward);
     }
 
     /// Returns a new message ID in the shard of `sibling`.

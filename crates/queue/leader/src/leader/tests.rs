@@ -457,6 +457,7 @@ fn early_lease_grants_do_not_delay_batched_results() {
         retry_at: None,
         give_up: false,
         reports: Vec::new(),
+        forward: None,
     };
     let request = harness.next_request_id();
     harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));

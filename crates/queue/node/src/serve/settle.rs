@@ -61,6 +61,13 @@ impl GrpcServices {
 }
 
 fn parse_settle_request(request: v1::SettleRequest) -> Result<ItemDeliveryReport, WireError> {
+    let forward = request.results.iter().find(|it| !it.forward_to.is_empty());
+    let forward = forward.map(|result| {
+        Box::new(queue::Forward {
+            to: result.forward_to.as_str().into(),
+            items: Vec::new(),
+        })
+    });
     let results = request
         .results
         .into_iter()
@@ -75,5 +82,6 @@ fn parse_settle_request(request: v1::SettleRequest) -> Result<ItemDeliveryReport
         retry_at: None,
         give_up: false,
         reports: Vec::new(),
+        forward,
     })
 }

@@ -76,6 +76,7 @@ fn settle_command(results: Vec<RecipientResult>) -> Command {
         retry_at: Some(RETRY_AT),
         give_up: false,
         reports: Vec::new(),
+        forward: None,
     }])
 }
 

@@ -276,6 +276,7 @@ impl ModelRun {
                     retry_at: retry.then(|| self.time_after_ms(300_000)),
                     give_up: *give_up,
                     reports: self.sample_dsns(),
+                    forward: None,
                 }])
             }
             Op::Timer { item, expire } => Command::ItemTimerCommand(ItemTimerCommand {

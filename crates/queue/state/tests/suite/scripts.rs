@@ -279,6 +279,7 @@ fn parse_settle_command(words: &[&str], now: Timestamp, reports: Vec<QueuedDsn>)
         retry_at: option_value(words, "retry").map(|text| now.plus_ms(parse_duration_ms(text))),
         give_up: words.contains(&"give-up"),
         reports,
+        forward: None,
     }])
 }
 

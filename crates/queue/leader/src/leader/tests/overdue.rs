@@ -128,6 +128,7 @@ impl LeaderHarness {
             retry_at: None,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         };
         let request = self.next_request_id();
         self.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));

@@ -22,6 +22,7 @@ fn item_listed_under_old_token_is_resent() {
         retry_at: None,
         give_up: false,
         reports: Vec::new(),
+        forward: None,
     };
     let request = harness.next_request_id();
     harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));

@@ -45,6 +45,7 @@ fn leader_with_result(verdict: DeliveryVerdict, with_credit: bool) -> LeaderHarn
         retry_at: None,
         give_up: false,
         reports: Vec::new(),
+        forward: None,
     };
     let request = harness.next_request_id();
     harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));

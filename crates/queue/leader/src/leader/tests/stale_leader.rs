@@ -23,6 +23,7 @@ fn settle_of_unknown_grant_goes_through_the_log() {
         retry_at: None,
         give_up: false,
         reports: Vec::new(),
+        forward: None,
     };
     let request = harness.next_request_id();
     harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));

@@ -218,6 +218,7 @@ fn unready_leader_ignores_pending_header_reads() {
         retry_at: None,
         give_up: true,
         reports: Vec::new(),
+        forward: None,
     };
     let request = harness.next_request_id();
     let header = Bytes::new();

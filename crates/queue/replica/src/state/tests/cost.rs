@@ -112,6 +112,7 @@ fn settle_command(n: u64, token: u64) -> Command {
         retry_at: None,
         give_up: false,
         reports: vec![],
+        forward: None,
     }])
 }
 

@@ -239,6 +239,7 @@ impl FakeLeader {
                     retry_at: Some(retry),
                     give_up: false,
                     reports: vec![self.sample_dsn(m)],
+                    forward: None,
                 }])
             }
             StoreTestStep::ExpireSession(s) => Command::ExpireSession {

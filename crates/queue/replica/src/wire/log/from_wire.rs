@@ -287,6 +287,13 @@ fn decode_settle_item(it: v1::SettleItem) -> Result<ItemDeliveryReport, WireErro
         retry_at: optional_timestamp(it.retry_ms),
         give_up: it.give_up,
         reports: try_map_all(it.reports, decode_queued_dsn)?,
+        forward: match it.forward_to.as_str() {
+            "" => None,
+            to => Some(Box::new(queue::Forward {
+                to: to.into(),
+                items: try_map_all(it.forwarded_items, decode_item_envelope)?,
+            })),
+        },
     })
 }
 

@@ -238,6 +238,7 @@ fn arb_settle_item() -> impl Strategy<Value = ItemDeliveryReport> {
                     retry_at: retry,
                     give_up,
                     reports,
+                    forward: None,
                 }
             },
         )

@@ -225,6 +225,10 @@ fn encode_settle_item(it: &ItemDeliveryReport) -> v1::SettleItem {
         retry_ms: optional_timestamp_ms(it.retry_at),
         reports: it.reports.iter().map(encode_queued_dsn).collect(),
         give_up: it.give_up,
+        forward_to: it.forward.iter().map(|forward| &*forward.to).collect(),
+        forwarded_items: (it.forward.iter().flat_map(|forward| &forward.items))
+            .map(encode_item_envelope)
+            .collect(),
     }
 }
 
@@ -257,6 +261,7 @@ pub(super) fn encode_recipient_result(it: &RecipientResult) -> v1::RecipientResu
         reason: it.reason.map_or(0, |reason| reason as u32),
         suppressed: it.suppressed,
         source_address: it.source_address.to_string(),
+        forward_to: String::new(),
     }
 }
 

@@ -239,6 +239,7 @@ impl TestLeader {
             retry_at: retry,
             give_up: false,
             reports: Vec::new(),
+            forward: None,
         }]));
     }
 }
