@@ -363,6 +363,7 @@ pub struct ItemFacts {
 /// Why the relay itself refuses the recipients of an item, in the form of an SMTP reply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ItemFailure {
+    /// With 250, a rule discards the mail, so the sender is not told.
     #[prost(uint32, tag = "1")]
     pub code: u32,
     #[prost(string, tag = "2")]
@@ -616,7 +617,8 @@ pub struct RecipientResult {
     /// Numeric value of an `events::Reason`, or 0 if none.
     #[prost(uint32, tag = "16")]
     pub reason: u32,
-    /// Not sent, because the recipient is on the suppression list.
+    /// Nothing was sent. With `VERDICT_FAILED`, the recipient is on the suppression list. With
+    /// `VERDICT_DELIVERED`, a rule discarded the mail.
     #[prost(bool, tag = "17")]
     pub suppressed: bool,
     /// The local IP address of the connection. The leader clears it before state machine version 6.

@@ -117,6 +117,8 @@ pub(crate) struct MailTransaction {
     removed_admission: Option<RecipientAdmission>,
     /// The only recipient is a feedback (bounce or complaint) address.
     is_feedback: bool,
+    /// A milter has discarded the message, so the queue only records its recipients.
+    is_discarded: bool,
     recipient_budget: RecipientMetadataBudget,
     /// The `traceparent` in the header of a submitted message, if tracing is on.
     traceparent: Option<SpanContext>,

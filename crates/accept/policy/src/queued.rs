@@ -38,7 +38,7 @@ pub struct QueuedRecipient {
     /// `given` is an SRS address, so the mail returns to the sender of forwarded mail.
     pub is_returned: bool,
     /// If set, the relay itself refuses the address. The queue makes no attempt, records the failure
-    /// and reports it like a next hop's.
+    /// and reports it like a next hop's. With a 250 reply, it records the mail as discarded.
     pub failure: Option<Reply>,
 }
 
@@ -66,6 +66,11 @@ impl QueuedRecipient {
     /// Returns true for an address that gets the message and is not an archive.
     pub(crate) fn is_reached(&self) -> bool {
         !self.is_archive && self.failure.is_none()
+    }
+
+    /// Returns true if a filter has discarded the mail for this address.
+    pub fn is_discarded(&self) -> bool {
+        self.failure.as_ref().is_some_and(Reply::is_success)
     }
 
     /// Returns the address whose domain decides the tenant, if that domain is inbound.
@@ -239,6 +244,23 @@ impl QueuedRecipients {
         true
     }
 
+    /// Adds those of `former` that a filter has removed, as discarded for this reason. The history
+    /// then accounts for them.
+    pub fn add_discarded(&mut self, former: &[QueuedRecipient], reason: &str) {
+        self.start_index();
+        let reply = Reply::new(250, None, reason.to_owned());
+        for one in former.iter().filter(|one| !one.is_archive) {
+            let index = self.index.as_ref();
+            if !index.is_some_and(|index| index.copies.contains_key(&CopyKey::of(one))) {
+                let failure = Some(reply.clone());
+                self.push(QueuedRecipient {
+                    failure,
+                    ..one.clone()
+                });
+            }
+        }
+    }
+
     /// Prepares the list for a queue that knows no archive copies. They become ordinary recipients,
     /// and those that have failed are removed.
     pub fn unmark_archive_copies(&mut self) {
@@ -322,7 +344,9 @@ pub fn hourly_count<'a>(recipients: impl IntoIterator<Item = &'a QueuedRecipient
     let mut previous_alias = None;
     let counts = |one: &&'a QueuedRecipient| {
         let is_own = one.admission.principal.is_some() || one.forwarded_by.is_none();
-        !one.is_archive && (is_own || previous_alias.replace(&one.original) != Some(&one.original))
+        !one.is_archive
+            && !one.is_discarded()
+            && (is_own || previous_alias.replace(&one.original) != Some(&one.original))
     };
     recipients.into_iter().filter(counts).count()
 }

@@ -40,7 +40,7 @@ pub enum EventKind {
     Held = 8,
     /// The message was released from hold and can be delivered again.
     Released = 9,
-    /// An administrator deleted the message.
+    /// An administrator deleted the message, or a rule discarded it.
     Dropped = 10,
     /// A bounce arrived by mail after a next hop had accepted the message.
     LateBounce = 11,

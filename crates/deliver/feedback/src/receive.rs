@@ -43,6 +43,8 @@ pub enum FeedbackDisposition {
     Forward(Mailbox),
     /// Settle the message with this explanation, without sending it.
     Consume(&'static str),
+    /// Drop the message for this reason. Nothing was learned from it.
+    Discard(&'static str),
 }
 
 /// A temporary failure to process a message. The caller must defer the message.
@@ -234,7 +236,7 @@ async fn look_up_original(
 
 fn count_and_discard((outcome, text): DiscardReason) -> FeedbackDisposition {
     increment_outcome_metric(outcome);
-    FeedbackDisposition::Consume(text)
+    FeedbackDisposition::Discard(text)
 }
 
 fn increment_outcome_metric(outcome: &'static str) {

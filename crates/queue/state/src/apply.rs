@@ -1512,11 +1512,19 @@ impl ShardApplier<'_> {
                 notify.is_none_or(|notify| notify.failure) || planted(PlantedBug::NotifyIgnored)
             }
             DeliveryVerdict::Delivered => {
-                let wanted = notify.is_some_and(|notify| notify.success);
+                let wanted =
+                    notify.is_some_and(|notify| notify.success) && !self.is_discard(result);
                 let passed = result.dsn_passed && !planted(PlantedBug::DsnPassedIgnored);
                 wanted && !passed && !planted(PlantedBug::SuccessNotReported)
             }
         }
+    }
+
+    /// Whether a rule discarded the mail. Before version 7, that counts as a delivery.
+    fn is_discard(&self, result: &RecipientResult) -> bool {
+        result.verdict == DeliveryVerdict::Delivered
+            && result.suppressed
+            && self.supports_version(version::FULL_ACCOUNTING_VERSION)
     }
 
     /// Fails all unfinished recipients of an item.
@@ -2108,6 +2116,14 @@ impl ShardApplier<'_> {
         let Some(row) = self.rows.recipients().get(&key) else {
             return;
         };
+        if self.is_discard(result) {
+            let detail = EventDetail::Action {
+                actor: Arc::default(),
+                reason: result.text.clone(),
+            };
+            let node = self.session_node_name(session);
+            return self.record_event(subject, EventKind::Dropped, row.addresses(), node, detail);
+        }
         let kind = match result.verdict {
             DeliveryVerdict::Delivered if result.smart_host => EventKind::Relayed,
             DeliveryVerdict::Delivered => EventKind::Delivered,

@@ -221,7 +221,7 @@ pub struct ItemEnvelope {
 /// Why the relay itself refuses the recipients of an item, in the form of an SMTP reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ItemFailure {
-    /// The SMTP reply code.
+    /// The SMTP reply code. With 250, a rule discards the mail, so the sender is not told.
     pub code: u16,
     /// Enhanced status code (RFC 3463). May be empty.
     pub enhanced: Arc<str>,
@@ -232,9 +232,13 @@ pub struct ItemFailure {
 impl ItemFailure {
     /// Returns the failure as the result of the recipient with this index.
     pub fn to_result(&self, recipient: u32) -> RecipientResult {
+        let is_discard = self.code == 250;
         RecipientResult {
             recipient,
-            verdict: DeliveryVerdict::Failed,
+            verdict: match is_discard {
+                true => DeliveryVerdict::Delivered,
+                false => DeliveryVerdict::Failed,
+            },
             code: self.code,
             enhanced: self.enhanced.clone(),
             text: self.text.clone(),
@@ -249,7 +253,7 @@ impl ItemFailure {
             dsn_passed: false,
             smart_host: false,
             reason: (&*self.enhanced == "5.1.1").then_some(events::Reason::UnknownRecipient),
-            suppressed: false,
+            suppressed: is_discard,
             source_address: Arc::default(),
         }
     }
@@ -503,7 +507,8 @@ pub struct RecipientResult {
     /// Why the recipient was rejected. Used only for message history events and not stored with the
     /// recipient.
     pub reason: Option<events::Reason>,
-    /// Nothing was sent, because the recipient is on the suppression list.
+    /// Nothing was sent. With `Failed`, the recipient is on the suppression list. With `Delivered`,
+    /// a rule discarded the mail.
     pub suppressed: bool,
     /// The local IP address of the connection, or empty. Requires state machine version 6.
     pub source_address: Arc<str>,

@@ -18,7 +18,7 @@
 //! - Version 6: each shard remembers idempotency keys. A message may have a send time, labels and
 //!   its addresses before rewriting, an item its own envelope sender, and a result the address that
 //!   it was sent from.
-//! - Version 7: an item may start out failed, and may be an archive copy. Time on hold extends an
+//! - Version 7: an item may start out failed or discarded, and may be an archive copy. Time on hold extends an
 //!   item's lifetime. A DSN that fails may queue a notice for the postmaster. A delivery result
 //!   may add items to its message.
 

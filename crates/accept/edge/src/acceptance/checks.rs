@@ -27,7 +27,7 @@ use crate::log::MessageCheckResults;
 pub(super) enum NotQueuedReason {
     /// Rejected, with the reply and a reason label for metrics and logs.
     Refused(Reply, &'static str),
-    /// A milter discarded the message. The client still gets 250.
+    /// A milter discarded the message, and the queue cannot record that. The client still gets 250.
     Discarded(Ulid),
 }
 

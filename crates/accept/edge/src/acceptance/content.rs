@@ -240,7 +240,9 @@ impl MailClient {
         transaction: &mut MailTransaction,
         incoming: &mut IncomingMessage,
     ) -> PolicyResult {
-        if let Some(reservation) = &mut transaction.quota_reservation {
+        // Discarded mail still counts against the sender's limits.
+        let reservation = transaction.quota_reservation.as_mut();
+        if let Some(reservation) = reservation.filter(|_| !transaction.is_discarded) {
             reservation.resize(transaction.recipients.hourly_count())?;
         }
         self.rewrite_forwarded_senders(transaction).await?;
@@ -319,6 +321,10 @@ impl MailClient {
     ) -> MessageOutcome {
         let log = self.logger();
         let (label, outcome) = match appended {
+            AppendOutcome::Queued(id) if transaction.is_discarded => {
+                log.message_discarded(id, commit, findings);
+                ("discarded", MessageOutcome::Queued(id))
+            }
             AppendOutcome::Queued(id) => {
                 let mut admissions = transaction.recipients.iter().map(|it| &it.admission);
                 let principal = admissions.find_map(|admission| admission.principal.as_deref());

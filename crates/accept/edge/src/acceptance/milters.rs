@@ -5,9 +5,9 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use message::{Envelope, Mailbox, Reply};
+use message::{Envelope, Mailbox, Reply, Ulid};
 use milter::{EnvelopeChange, MilterChain, MilterRefusal, SessionInfo, Verdict};
-use policy::Refusal;
+use policy::{QueuedRecipient, QueuedRecipients, Refusal};
 use smtp::server::CommitRequest;
 
 use super::checks::NotQueuedReason;
@@ -15,6 +15,11 @@ use super::{MailClient, MailTransaction, MessageRefusal};
 use crate::append::IncomingMessage;
 use crate::log::MessageCheckResults;
 use crate::{forged_results, milters};
+
+/// The reason in the history for a recipient that a milter deletes.
+const DELETED_REASON: &str = "deleted by a milter";
+/// The content that is stored for a discarded message: the end of the header.
+const EMPTY_MESSAGE: &[u8] = b"\r\n";
 
 /// The milters of one transaction. A change to the EdgePool applies from the next transaction on.
 #[derive(Default)]
@@ -163,17 +168,39 @@ impl MailClient {
         let hold_reason = match filtered.verdict {
             Verdict::Accept => None,
             Verdict::Refuse(reply) => return Err(NotQueuedReason::Refused(reply, "milter")),
-            Verdict::Discard => return Err(NotQueuedReason::Discarded(id)),
+            Verdict::Discard => {
+                let milter = decisive.map_or("", |run| &run.name);
+                let (former, reason) = (
+                    transaction.recipients.clone(),
+                    format!("discarded by the milter {milter}"),
+                );
+                return self
+                    .discard(id, (&former, &reason), transaction, incoming, commit)
+                    .await;
+            }
             Verdict::Hold(_) if !incoming.supports_split_messages() => {
                 return Err(NotQueuedReason::Refused(Reply::cannot_hold(), "milter"));
             }
             Verdict::Hold(reason) => Some(reason),
         };
-        let changed = self.change_envelope(transaction, filtered.envelope_changes, findings);
-        changed.await?;
-        if !transaction.recipients.has_recipients() {
-            findings.milter = Some("all recipients deleted".into());
-            return Err(NotQueuedReason::Discarded(id));
+        if !filtered.envelope_changes.is_empty() {
+            let former = transaction.recipients.clone();
+            let changed = self.change_envelope(transaction, filtered.envelope_changes, findings);
+            changed.await?;
+            if !transaction.recipients.has_recipients() {
+                findings.milter = Some("all recipients deleted".into());
+                return self
+                    .discard(id, (&former, DELETED_REASON), transaction, incoming, commit)
+                    .await;
+            }
+            if self.can_record_discards().await? {
+                let mut all = transaction.recipients.clone();
+                all.add_discarded(&former, DELETED_REASON);
+                // The mail matters more than the record, if a message has no room for both.
+                if transaction.recipient_budget.try_replace(&all) {
+                    transaction.recipients = all;
+                }
+            }
         }
         if let Some(reason) = hold_reason {
             let (budget, count) = (&transaction.recipient_budget, transaction.recipients.len());
@@ -193,6 +220,35 @@ impl MailClient {
         incoming.buffer_content(header).await;
         incoming.buffer_content(body).await;
         Ok(())
+    }
+
+    /// Empties a discarded message, so that appending it only records its recipients as dropped for
+    /// this reason.
+    async fn discard(
+        &self,
+        id: Ulid,
+        (recipients, reason): (&[QueuedRecipient], &str),
+        transaction: &mut MailTransaction,
+        incoming: &mut IncomingMessage,
+        commit: &mut CommitRequest,
+    ) -> Result<(), NotQueuedReason> {
+        transaction.recipients = QueuedRecipients::default();
+        transaction.recipients.add_discarded(recipients, reason);
+        let fits = (transaction.recipient_budget).try_replace(&transaction.recipients);
+        if !fits || !self.can_record_discards().await? {
+            return Err(NotQueuedReason::Discarded(id));
+        }
+        transaction.is_discarded = true;
+        commit.header.size = EMPTY_MESSAGE.len();
+        incoming.buffer_content(EMPTY_MESSAGE).await;
+        Ok(())
+    }
+
+    /// A node that has just started must first learn the queue's format.
+    async fn can_record_discards(&self) -> Result<bool, NotQueuedReason> {
+        let reached = self.wait_for_option_support().boxed().await;
+        reached.map_err(|refusal| NotQueuedReason::Refused(refusal.reply, "unreachable"))?;
+        Ok(self.can_queue_failures())
     }
 
     /// Applies the net effect of `changes`. Deleting all recipients in one pass keeps the time

@@ -21,7 +21,7 @@ fn hold_reasons(stored: &StoredMessage) -> Vec<&str> {
 /// Returns the stored recipients, sorted, each with the tenant that it is queued for.
 fn queued_recipients(stored: &StoredMessage) -> Vec<String> {
     let mut all = Vec::new();
-    for item in &stored.facts.items {
+    for item in stored.facts.items.iter().filter(|it| it.failure.is_none()) {
         let owner = item.owner.as_ref();
         let tenant = owner.map_or(&stored.facts.tenant, |owner| &owner.tenant);
         let recipients = item.recipients.iter();
@@ -256,6 +256,33 @@ async fn recipients_are_added_and_deleted() {
         assert!(reply.starts_with(expected), "{changes}: {reply}");
     }
     assert_eq!(fixture.queued_count(), queued);
+}
+
+#[tokio::test]
+async fn what_a_milter_removes_is_recorded_without_content() {
+    let milter = FakeMilter::start().await;
+    let fixture = start_with_alias(&milter).await;
+    let to = ["a@inbound.example", "b@inbound.example"];
+    for (subject, expected, has_content) in [
+        ("discard", &to[..], false),
+        (
+            "envelope -<a@inbound.example> -<b@inbound.example>",
+            &to[..],
+            false,
+        ),
+        ("envelope -<b@inbound.example>", &to[1..], true),
+    ] {
+        let content = message_with_subject(subject);
+        let stored = fixture
+            .send_and_assert_accepted(BANK_SERVER_IP, &to, &content)
+            .await;
+        let items = stored.facts.items.iter();
+        let discarded = items.filter(|item| item.failure.as_ref().is_some_and(|it| it.code == 250));
+        let discarded = discarded.flat_map(|item| &item.recipients);
+        assert_eq!(Vec::from_iter(discarded.map(|it| &*it.address)), expected);
+        assert_eq!(stored.text.contains("Subject:"), has_content, "{subject}");
+        stored.assert_header_size();
+    }
 }
 
 #[tokio::test]

@@ -219,8 +219,12 @@ impl LeasedItemIntake {
                 Ok(FeedbackDisposition::Forward(sender)) => {
                     intake.forward_to_original_sender(&catalog, work, &sender)
                 }
-                Ok(FeedbackDisposition::Consume(text)) => {
+                Ok(
+                    ended @ (FeedbackDisposition::Consume(text)
+                    | FeedbackDisposition::Discard(text)),
+                ) => {
                     let results = work.results_for_all(&v1::RecipientResult {
+                        suppressed: matches!(ended, FeedbackDisposition::Discard(_)),
                         verdict: v1::Verdict::Delivered.into(),
                         enhanced: "2.0.0".into(),
                         text: text.into(),

@@ -164,3 +164,24 @@ fn pending_action_emits_its_event_when_the_lease_ends() {
         }
     );
 }
+
+#[test]
+fn an_item_that_starts_out_failed_or_discarded_ends_at_once() {
+    for (code, last, awaits_bounce) in [(550, Bounced, true), (250, Dropped, false)] {
+        let shard = &mut TestShard::new();
+        let version = queue::version::FULL_ACCOUNTING_VERSION;
+        shard.apply(Command::SetVersion { version });
+        let mut facts = sample_envelope(item().message, &[("a.example", 2)]);
+        facts.items[0].hold = Some("a filter".into());
+        facts.items[0].failure = Some(std::sync::Arc::new(queue::ItemFailure {
+            code,
+            enhanced: "".into(),
+            text: "a rule".into(),
+        }));
+        let new = Command::Append(Box::new(append(facts, EXPIRES_AT)));
+        apply_and_expect_events(shard, new, &[Accepted, Accepted, last, last]);
+        let message = queue::Rows::messages(&mut shard.rows).get(&item().message);
+        let recipients = message.and_then(|it| Some(it.pending_dsn?.recipients));
+        assert_eq!(recipients, awaits_bounce.then_some(2));
+    }
+}

@@ -81,7 +81,10 @@ async fn milters_decide_on_a_held_message_larger_than_the_memory_budget() {
         let response = send_with(&world, "subject", subject.into()).await;
         assert_eq!(response.status / 100, class, "{response:?}");
     }
-    assert!(world.store.messages().is_empty());
+    let [(discarded, _)] = &world.store.messages()[..] else {
+        panic!("only the discarded message is recorded");
+    };
+    assert!(discarded.items.iter().all(|item| item.failure.is_some()));
     let text = format!("{}\n", "x".repeat(70)).repeat(32_000);
     assert_eq!(send_with(&world, "text", text.into()).await.status, 202);
     assert!(last_content(&world).contains("X-Scanned: "));

@@ -73,7 +73,7 @@ spec: {{username: ann, senders: [client.example], apiKeyHashes: ['{hash}']{accou
     }
 
     async fn start(self, adjust: impl FnOnce(&mut Config)) -> EdgeFixture {
-        let version = proto::version::SEND_OPTIONS;
+        let version = proto::version::STATE_MACHINE;
         let world = EdgeFixture::start(Handle::current(), version, adjust, RESPONSE_TIMEOUT).await;
         self.apply(&world);
         world

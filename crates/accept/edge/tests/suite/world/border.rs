@@ -129,8 +129,13 @@ impl InboundFixture {
         StoredMessage { facts, text }
     }
 
+    /// Counts the stored messages that have a recipient to deliver to.
     pub fn queued_count(&self) -> usize {
-        self.world.store.messages().len()
+        let messages = self.world.store.messages().into_iter();
+        let items = messages.map(|(facts, _)| facts.items);
+        items
+            .filter(|items| items.iter().any(|item| item.failure.is_none()))
+            .count()
     }
 }
 
