@@ -143,6 +143,8 @@ impl Simulation {
         let abandoned_at = abandoned.then(|| 1 + self.rng.below(chunks as u64) as usize);
         let mut draft = GeneratedMessage::new(number, chunks, split_parts, wall, &mut self.rng);
         draft.options = options;
+        draft.refuses_last_recipient =
+            version >= proto::version::FULL_ACCOUNTING && number.is_multiple_of(13);
         draft.assign_id(place);
         self.schedule_next_append_request(edge_idx, place, draft, abandoned_at);
     }

@@ -58,6 +58,8 @@ pub struct GeneratedMessage {
     trace: [u64; 3],
     header_bytes: usize,
     pub options: ClientOptions,
+    /// The edge itself refuses the last recipient, as it does an unknown alias target.
+    pub refuses_last_recipient: bool,
     pub outgoing: OutgoingMessage,
     /// Data still to send: the chunks, then the piece that accompanies the final dot.
     pub pieces: VecDeque<Bytes>,
@@ -108,6 +110,7 @@ impl GeneratedMessage {
             trace: [rng.next(), rng.next(), rng.next()],
             header_bytes: header.len(),
             options: ClientOptions::default(),
+            refuses_last_recipient: false,
             outgoing,
             pieces,
         }
@@ -132,7 +135,13 @@ impl GeneratedMessage {
         let recipients = envelope.recipients.iter().zip(&self.admissions).enumerate();
         let recipients = recipients.map(|(number, (to, admission))| {
             let dsn = envelope.recipient_dsn.get(&number).cloned();
-            QueuedRecipient::new(to.clone(), admission.clone(), dsn.unwrap_or_default())
+            let is_refused = self.refuses_last_recipient
+                && number + 1 == envelope.recipients.len()
+                && admission.hold.is_none();
+            QueuedRecipient {
+                failure: is_refused.then(message::Reply::unknown_recipient),
+                ..QueuedRecipient::new(to.clone(), admission.clone(), dsn.unwrap_or_default())
+            }
         });
         let mut facts = build_message_metadata(
             place.id,
