@@ -475,7 +475,8 @@ spec:
               postmaster:
                 description: |-
                   Address that receives mail to `Postmaster` and to `postmaster@` the hostname, which every
-                  mail server must accept (RFC 5321 section 4.5.1). Absent: such mail is rejected.
+                  mail server must accept (RFC 5321 section 4.5.1), and notices of undeliverable bounces.
+                  Absent: such mail is rejected, and a notice goes to `postmaster@` the sender's domain.
                 maxLength: 318
                 minLength: 3
                 pattern: >-
