@@ -49,6 +49,8 @@ pub(crate) struct DeliveryItem {
     pub(crate) screened_keys: suppression::UnlistedKeyHashes,
     /// Number of connections lost while delivering this item.
     pub(crate) lost_connections: u32,
+    /// A rejection that sending ahead may have caused. While it is set, the item is sent alone.
+    pub(crate) doubted_rejection: Option<Box<DoubtedRejection>>,
     /// The source addresses that this attempt has already tried.
     pub(crate) tried_sources: TriedSources,
     /// The smart host that rejected the item's null sender in this attempt.
@@ -525,6 +527,16 @@ pub(crate) fn unroutable_result(no_route: &RouteError) -> v1::RecipientResult {
     result.enhanced = no_route.enhanced.to_string();
     result.text = truncate_reply_text(&no_route.text);
     result
+}
+
+/// A rejection that sending ahead may have caused, to be compared with the result of the retry.
+#[derive(Clone, Debug)]
+pub(crate) struct DoubtedRejection {
+    pub(crate) host: std::net::SocketAddr,
+    /// The number of recipients that the host rejected.
+    pub(crate) recipients: usize,
+    /// Whether any of the replies was 5xx.
+    pub(crate) is_permanent: bool,
 }
 
 /// Returns whether the connection was lost before the message could have been accepted, so that it

@@ -107,7 +107,7 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
         "postroad_delivery_send_ahead_failed_total",
         &[],
         "SMTP transactions that failed after an envelope was pipelined behind the end of a \
-         message. That host then gets one message at a time for one day.",
+         message. That host then gets one message at a time for up to one day.",
     ),
     (
         "postroad_delivery_tls_downgrades_total",

@@ -30,7 +30,8 @@
 //! One queue holds unsent commands, and another the expected replies. With PIPELINING (RFC 2920),
 //! all queued commands are sent at once. Without it, they are sent one at a time. Nothing else
 //! differs. The next transaction's envelope may also be sent without waiting for the reply to the
-//! final dot (see the `ahead` module).
+//! final dot (see the `ahead` module). Before `Done`, the session may wait for further replies that
+//! show whether the earlier ones were shifted (see the `alignment` module).
 //!
 //! # Diagnostics
 //!
@@ -51,6 +52,7 @@ use crate::limits;
 use crate::line;
 
 mod ahead;
+mod alignment;
 mod auth;
 mod chunks;
 mod classify;
@@ -59,6 +61,8 @@ mod replies;
 mod transaction;
 mod types;
 
+pub use ahead::SendAheadFailure;
+use alignment::AlignmentCheck;
 use auth::LoginState;
 pub use classify::{FailureScope, NextHopKind, classify_rejection, reason_from_reply};
 use transaction::ActiveTransaction;
@@ -98,9 +102,19 @@ pub struct Session {
     /// Whether the envelope of the most recently started transaction was sent before the reply to
     /// the previous final dot arrived.
     began_ahead: bool,
+    /// Replies to the envelope that was sent ahead, which wait for its transaction to start.
+    replies_ahead: VecDeque<Reply>,
+    /// Whether replies were missing or shifted after an envelope was sent ahead.
+    mishandles_ahead: bool,
+    /// The check that the current transaction's outcome waits for.
+    check: Option<AlignmentCheck>,
+    /// Whether an envelope has been sent on this connection.
+    is_used: bool,
+    /// Whether the most recently started transaction sends its content with BDAT.
+    uses_bdat: bool,
     /// Whether the next hop still has an abandoned transaction, which needs RSET.
     needs_reset: bool,
-    /// Whether pipelined commands got a timeout or a malformed line instead of their replies. See
+    /// Whether pipelined commands got a timeout, a malformed line or shifted replies. See
     /// [`Session::pipelining_failed`].
     pipelining_failed: bool,
 }
@@ -179,6 +193,11 @@ impl Session {
             current: None,
             ahead: None,
             began_ahead: false,
+            replies_ahead: VecDeque::new(),
+            mishandles_ahead: false,
+            check: None,
+            is_used: false,
+            uses_bdat: false,
             needs_reset: false,
             pipelining_failed: false,
         }
@@ -278,6 +297,15 @@ impl Session {
             // pipelining.
             let is_slow = matches!(self.stage(), Stage::Mail | Stage::Body);
             self.pipelining_failed = self.awaits_multiple_replies() && !is_slow;
+            // The reply that never came may be an earlier one, so a rejection may be shifted.
+            if self.extensions.pipelining
+                && matches!(self.stage(), Stage::Rcpt | Stage::Data)
+                && let Some(current) = &mut self.current
+                && current.has_verdict(DeliveryVerdict::Failed)
+            {
+                current.discard_doubtful_outcomes(self.config.lmtp);
+                self.pipelining_failed = true;
+            }
             self.fail_without_reply(
                 report::BAD_CONNECTION,
                 format!("timed out {}", self.stage().error_phrase()),
@@ -317,7 +345,7 @@ impl Session {
         self.tls
     }
 
-    /// Returns whether pipelined commands got a timeout or a malformed line instead of their
+    /// Returns whether pipelined commands got a timeout, a malformed line or shifted
     /// replies. A next hop with broken PIPELINING can be retried without it.
     pub fn pipelining_failed(&self) -> bool {
         self.pipelining_failed
@@ -338,6 +366,10 @@ impl Session {
     fn process_input_line(&mut self) -> bool {
         if self.state == ClientSessionState::Closed || self.is_input_held() {
             return false;
+        }
+        if let Some(reply) = self.replies_ahead.pop_front() {
+            self.handle_reply(reply);
+            return true;
         }
         let max = match self.expected.front() {
             Some(CommandStep::Auth) => limits::AUTH_LINE_BYTES_MAX,
@@ -487,11 +519,15 @@ impl Session {
     }
 
     /// Ends the session with a failure that has no reply from the next hop.
-    fn fail_without_reply(&mut self, enhanced: EnhancedCode, mut text: String) {
-        if self.state == ClientSessionState::Closed {
-            return;
+    fn fail_without_reply(&mut self, enhanced: EnhancedCode, text: String) {
+        if let Some(check) = self.check.take() {
+            self.end_unanswered_check(check);
+        } else if self.state != ClientSessionState::Closed {
+            self.fail_at_stage(self.stage(), enhanced, text);
         }
-        let stage = self.stage();
+    }
+
+    fn fail_at_stage(&mut self, stage: Stage, enhanced: EnhancedCode, mut text: String) {
         // Do not quote the non-SMTP line: tenants see this failure text, and may have pointed the
         // relay at any service.
         if self.non_reply_line.is_some() {
@@ -528,6 +564,7 @@ impl Session {
     fn close(&mut self) {
         self.commands.clear();
         self.expected.clear();
+        self.replies_ahead.clear();
         self.input.clear();
         // Drop the questions (`Output::Ask`) not yet passed to the caller. Otherwise the caller
         // would answer one and wait for an outcome that never comes.

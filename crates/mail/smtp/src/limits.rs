@@ -105,7 +105,10 @@ pub const CONTENT_BLOCK_SEND_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// Client timeout for the reply to the final dot. RFC 5321 4.5.3.2.6 asks for at least 10 minutes,
 /// to avoid duplicate delivery.
 pub const FINAL_DOT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Client timeout for the reply to QUIT, which affects no outcome.
+/// Client timeout for each reply to an envelope that was sent ahead. It is short because the result
+/// of the previous message waits for these replies.
+pub const AHEAD_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Client timeout for the reply to QUIT.
 pub const QUIT_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(COMMAND_LINE_BYTES_MAX <= AUTH_LINE_BYTES_MAX);

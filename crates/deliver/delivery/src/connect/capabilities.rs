@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 const CACHED_HOSTS_MAX: usize = 100_000;
 /// How long a feature stays unused after it failed with a host. Each retry may delay or duplicate a
 /// message.
-const FEATURE_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const FEATURE_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Default)]
 pub(crate) struct HostCapabilityCache {
@@ -25,12 +25,13 @@ pub(crate) struct HostCapabilityCache {
 struct FailedHosts(Mutex<HashMap<SocketAddr, Instant>>);
 
 impl FailedHosts {
-    fn record(&self, host: SocketAddr, now: Instant) {
+    fn record(&self, host: SocketAddr, until: Instant) {
         let mut hosts = self.0.lock();
         if hosts.len() >= CACHED_HOSTS_MAX {
             hosts.clear();
         }
-        hosts.insert(host, now + FEATURE_RETRY_DELAY);
+        let known = hosts.entry(host).or_insert(until);
+        *known = until.max(*known);
     }
 
     fn may_try(&self, host: SocketAddr, now: Instant) -> bool {
@@ -52,15 +53,16 @@ impl HostCapabilityCache {
     }
 
     pub(crate) fn record_bdat_failure(&self, host: SocketAddr, now: Instant) {
-        self.without_chunking.record(host, now);
+        self.without_chunking
+            .record(host, now + FEATURE_RETRY_DELAY);
     }
 
     pub(crate) fn may_use_bdat(&self, host: SocketAddr, now: Instant) -> bool {
         self.without_chunking.may_try(host, now)
     }
 
-    pub(crate) fn record_send_ahead_failure(&self, host: SocketAddr, now: Instant) {
-        self.without_sending_ahead.record(host, now);
+    pub(crate) fn suspend_sending_ahead(&self, host: SocketAddr, until: Instant) {
+        self.without_sending_ahead.record(host, until);
     }
 
     /// Returns whether an envelope may follow a final dot without waiting for its reply.

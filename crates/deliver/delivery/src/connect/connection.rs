@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use resource::{CaBundle, TlsPolicy};
 use smtp::client::{
-    Answer, Config, Output, Question, Session, SessionFailure, Stage, Transaction,
-    TransactionOutcome,
+    Answer, Config, Output, Question, SendAheadFailure, Session, SessionFailure, Stage,
+    Transaction, TransactionOutcome,
 };
 use smtp::extension::Extensions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -223,7 +223,7 @@ impl Connection {
         self.session.login_mechanism()
     }
 
-    /// Returns whether content is sent with BDAT (RFC 3030).
+    /// See [`Session::uses_bdat`].
     pub(crate) fn uses_bdat(&self) -> bool {
         self.session.uses_bdat()
     }
@@ -249,9 +249,17 @@ impl Connection {
         self.session.has_envelope_ahead()
     }
 
-    /// See [`Session::sending_ahead_failed`].
-    pub(crate) fn sending_ahead_failed(&self, outcome: &TransactionOutcome) -> bool {
-        self.session.sending_ahead_failed(outcome)
+    /// See [`Session::is_reading_replies_ahead`].
+    pub(crate) fn is_reading_replies_ahead(&self) -> bool {
+        self.session.is_reading_replies_ahead()
+    }
+
+    /// See [`Session::sending_ahead_failure`].
+    pub(crate) fn sending_ahead_failure(
+        &self,
+        outcome: &TransactionOutcome,
+    ) -> Option<SendAheadFailure> {
+        self.session.sending_ahead_failure(outcome)
     }
 
     /// Performs the TLS handshake after [`SmtpSessionEvent::StartTls`]. Unread plaintext is

@@ -307,6 +307,7 @@ impl LeaseDriver {
                             redirect: None,
                             screened_keys: Default::default(),
                             lost_connections: 0,
+                            doubted_rejection: None,
                             tried_sources: Default::default(),
                             null_sender_refused_by: None,
                             unsubscribe: None,

@@ -21,7 +21,9 @@ async fn start_chunking_host(env: &mut TestEnv, at_bdat: ServerAction) -> FakeSm
 async fn bdat_is_used_when_chunking_is_advertised() {
     let mut env = TestEnv::new().await;
     let remote = start_chunking_host(&mut env, ServerAction::Normal).await;
-    let node = env.start_node(env.node_config()).await;
+    let mut config = env.node_config();
+    config.settings.as_mut().unwrap().messages_per_connection = 1;
+    let node = env.start_node(config).await;
     let large = format!(
         "{MESSAGE_WITH_LEADING_DOTS}{}",
         ".123456789\r\n".repeat(200_000)

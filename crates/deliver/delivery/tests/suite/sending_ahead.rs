@@ -134,9 +134,9 @@ impl Backlog {
 }
 
 #[tokio::test]
-async fn envelope_follows_the_dot_or_the_last_chunk() {
+async fn envelope_follows_the_dot() {
     let chunking = reply_with("250-remote.test\r\n250-PIPELINING\r\n250 CHUNKING");
-    for (hello, chunks) in [(ServerAction::Normal, 0), (chunking, MESSAGES)] {
+    for (hello, chunks) in [(ServerAction::Normal, 0), (chunking, 1)] {
         let backlog = Backlog::start(once("EHLO", 0, hello)).await;
         backlog.assert_verdicts([Delivered; MESSAGES]).await;
         assert_eq!(backlog.connections_and_envelopes_ahead(), (1, 2));
@@ -176,18 +176,87 @@ async fn no_envelope_exceeds_the_messages_per_connection() {
 }
 
 #[tokio::test]
-async fn rejection_applies_only_to_its_own_message() {
-    for (step, nth, reply, verdict) in [
-        ("DOT", 1, "554 5.6.0 malformed content", Failed),
-        ("DOT", 1, "451 4.3.0 try later", Deferred),
-        ("RCPT", 2, "550 5.1.1 no such user", Failed),
+async fn unknown_recipient_bounces_without_a_retry() {
+    let backlog = Backlog::start(once("RCPT", 2, reply_with("550 5.1.1 no such user"))).await;
+    let wanted = [Delivered, Delivered, Failed, Delivered];
+    assert!(backlog.assert_verdicts(wanted).await.is_empty());
+    assert_eq!(backlog.connections_and_envelopes_ahead(), (1, 1));
+}
+
+#[tokio::test]
+async fn repeated_rejection_is_final_and_sending_ahead_continues() {
+    for (reply, verdict) in [
+        ("554 5.6.0 malformed", Failed),
+        ("451 4.3.0 later", Deferred),
     ] {
-        let backlog = Backlog::start(once(step, nth, reply_with(reply))).await;
-        let mut wanted = [Delivered; MESSAGES];
-        wanted[nth] = verdict;
-        assert!(backlog.assert_verdicts(wanted).await.is_empty());
-        assert_eq!(backlog.connections_and_envelopes_ahead(), (1, 1));
+        let script = move |verb: &str, nth| match (verb, nth) {
+            ("DOT", 1 | 2) => reply_with(reply),
+            _ => ServerAction::Normal,
+        };
+        let backlog = Backlog::start_with(script, |env, _| {
+            // This message is last, so its envelope follows the dot of message 3.
+            (env.queue).append_customized("d.test", &["last"], body(9), |handout| {
+                handout.message.as_mut().unwrap().arrived_ms = 100;
+            });
+        })
+        .await;
+        let results = backlog.env.queue.wait_for_results(backlog.ids[1], 0).await;
+        assert_eq!(verdicts(&results), [verdict]);
+        let is_done = || (backlog.remote.accepted_messages().len() == MESSAGES).then_some(());
+        eventually("the other messages", is_done).await;
+        assert_eq!(backlog.connections_and_envelopes_ahead(), (2, 2), "{reply}");
     }
+}
+
+#[tokio::test]
+async fn recipient_rejected_ahead_is_retried_with_the_accepted_one() {
+    let mut id = Ulid::nil();
+    let script = once("RCPT", 2, reply_with("550 too early"));
+    let backlog = Backlog::start_with(script, |env, _| {
+        // The arrival time places this message between messages 1 and 2.
+        id = (env.queue).append_customized("d.test", &["a", "b"], body(9), |handout| {
+            handout.message.as_mut().unwrap().arrived_ms = 25;
+        });
+    })
+    .await;
+    let queue = &backlog.env.queue;
+    assert_eq!(
+        verdicts(&queue.wait_for_results(id, 0).await),
+        [Delivered; 2]
+    );
+    queue.wait_for_results(backlog.ids[3], 0).await;
+    assert_eq!(backlog.remote.accepted_messages().len(), MESSAGES + 1);
+    assert_eq!(backlog.connections_and_envelopes_ahead(), (2, 1));
+}
+
+#[tokio::test]
+async fn reply_rule_does_not_bounce_a_doubted_rejection() {
+    let rule = "{replies: [{name: all, codes: ['554'], action: Return}]}";
+    let script = once("DOT", 1, reply_with("554 one at a time"));
+    let backlog = Backlog::start_with(script, |env, _| load_pacing_config(env, rule)).await;
+    backlog.assert_verdicts([Delivered; MESSAGES]).await;
+}
+
+#[tokio::test]
+async fn surplus_reply_changes_no_verdict() {
+    for (step, nth, replies) in [
+        ("DOT", 1, "250 taken\r\n250 taken"),
+        ("MAIL", 2, "250 ok\r\n250 ok"),
+        ("MAIL", 2, "250 ok\r\n550 5.1.1 no such user"),
+        ("DATA", 2, "354 go on\r\n554 no"),
+    ] {
+        let backlog = Backlog::start(once(step, nth, reply_with(replies))).await;
+        backlog.assert_verdicts([Delivered; MESSAGES]).await;
+        assert_eq!(backlog.connections_and_envelopes_ahead(), (2, 1), "{step}");
+    }
+}
+
+#[tokio::test]
+async fn reply_to_mail_is_not_taken_for_a_missing_one() {
+    // The client skips the empty line, and the host discards the message.
+    let backlog = Backlog::start(once("DOT", 1, reply_with(""))).await;
+    let wanted = [Delivered, Deferred, Delivered, Delivered];
+    assert_eq!(backlog.assert_verdicts(wanted).await, [1]);
 }
 
 #[tokio::test]
@@ -202,6 +271,10 @@ async fn lost_reply_leaves_only_the_earlier_message_in_doubt() {
 async fn mishandled_envelope_is_resent_in_the_same_attempt() {
     for (step, nth, action) in [
         ("DOT", 1, reply_with("554 SMTP synchronization error")),
+        ("DOT", 1, reply_with("550 5.7.1 wait for your turn")),
+        ("DOT", 1, reply_with("451 wait for your turn")),
+        ("RCPT", 2, reply_with("550 wait for your turn")),
+        ("DATA", 2, reply_with("554 wait for your turn")),
         ("MAIL", 2, reply_with("500 5.5.2 unknown command")),
         ("MAIL", 2, ServerAction::Disconnect),
         ("DATA", 2, ServerAction::Disconnect),
@@ -236,6 +309,14 @@ async fn connection_is_replaced_after_an_abandoned_envelope() {
     backlog.assert_verdicts([Delivered; MESSAGES]).await;
     assert_eq!(backlog.connections_and_envelopes_ahead(), (2, 1));
     assert_eq!(backlog.remote.accepted_messages()[2].connection, 1);
+}
+
+#[tokio::test]
+async fn slow_reply_to_an_envelope_sent_ahead_keeps_the_connection() {
+    let late = ServerAction::Late(Duration::from_millis(2500));
+    let backlog = Backlog::start(once("RCPT", 2, late)).await;
+    backlog.assert_verdicts([Delivered; MESSAGES]).await;
+    assert_eq!(backlog.connections_and_envelopes_ahead().0, 1);
 }
 
 #[tokio::test]

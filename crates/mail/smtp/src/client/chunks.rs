@@ -3,14 +3,14 @@
 //!
 //! **Invariant:** LAST is written only after [`Answer::Proceed`](crate::client::Answer::Proceed),
 //! which is requested only once the next hop has accepted every earlier chunk. So no message
-//! completes with a missing chunk, and the reply after LAST belongs to it.
+//! completes with a missing chunk.
 
 use std::io::Write;
 
 use bytes::Bytes;
 use message::Reply;
 
-use crate::client::types::{Output, Question, Stage};
+use crate::client::types::{Output, Question, Stage, Transaction};
 use crate::client::{ClientSessionState, CommandStep, Session};
 use crate::dot::DotStuffer;
 use crate::limits;
@@ -55,11 +55,21 @@ impl ChunkBuffer {
 }
 
 impl Session {
-    /// Returns whether content is sent with BDAT. Requires PIPELINING; otherwise each chunk would
-    /// wait for a reply, whereas DATA streams.
+    /// Returns whether the most recently started transaction sends its content with BDAT.
     pub fn uses_bdat(&self) -> bool {
+        self.uses_bdat
+    }
+
+    /// Returns whether a transaction may use BDAT. Requires PIPELINING; otherwise each chunk would
+    /// wait for a reply, whereas DATA streams.
+    ///
+    /// BDAT has no 354 that shows the replies to be aligned. The RSET that stands in for it cannot
+    /// tell which recipient a reply is about, or detect shifts that add up over several messages.
+    /// So BDAT is limited to one recipient, and to the first transaction.
+    pub(super) fn may_use_bdat(&self, transaction: &Transaction) -> bool {
         let allowed = self.config.chunking && !self.config.lmtp;
-        allowed && self.extensions.chunking && self.extensions.pipelining
+        let is_checkable = !self.is_used && transaction.envelope.recipients.len() == 1;
+        allowed && is_checkable && self.extensions.chunking && self.extensions.pipelining
     }
 
     fn chunk_buffer(&mut self) -> Option<&mut ChunkBuffer> {

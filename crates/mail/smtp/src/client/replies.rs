@@ -4,7 +4,8 @@
 use message::Reply;
 use message::code::report;
 
-use crate::client::classify::{FailureScope, NextHopKind};
+use crate::client::alignment::is_misplaced;
+use crate::client::classify::FailureScope;
 use crate::client::types::{
     DeliveryVerdict, Output, RecipientOutcome, SessionFailure, Stage, StartTlsPolicy,
 };
@@ -13,10 +14,19 @@ use crate::extension::Extensions;
 
 impl Session {
     pub(super) fn handle_reply(&mut self, reply: Reply) {
+        if let Some(check) = self.check.take() {
+            return self.handle_probe_reply(check, reply);
+        }
         let stage = self.stage();
         let Some(step) = self.expected.pop_front() else {
-            // An unsolicited reply is an early rejection during content, or else a closing notice.
-            // Both end the session.
+            // An unsolicited reply is an early rejection during content, a closing notice, or else
+            // surplus. All end the session.
+            let is_rejection = reply.is_transient() || reply.is_permanent();
+            let is_surplus = (self.current.as_ref())
+                .is_some_and(|current| !(is_rejection && current.is_streaming_content()));
+            if is_surplus && !reply.closes_connection() {
+                return self.fail_misaligned();
+            }
             self.output.clear();
             return self.end_with_failure(self.failure_from_reply(reply, stage));
         };
@@ -156,6 +166,9 @@ impl Session {
     }
 
     fn handle_transaction_reply(&mut self, step: CommandStep, reply: Reply, stage: Stage) {
+        if is_misplaced(step, &reply) {
+            return self.fail_misaligned();
+        }
         if self.is_login_expired_reply(step, &reply, stage) {
             return self.end_with_failure(SessionFailure::with_scope(
                 reply,
@@ -174,6 +187,9 @@ impl Session {
         let Some(current) = &mut self.current else {
             return;
         };
+        if !matches!(step, CommandStep::Reset | CommandStep::Mail) {
+            current.has_only_permanent_replies &= reply.is_permanent();
+        }
         match step {
             CommandStep::Mail if !reply.is_success() => {
                 current.set_remaining_outcomes(
@@ -197,11 +213,11 @@ impl Session {
                 // RFC 3030 section 2: after a failed BDAT only RSET makes the state of the
                 // transaction known.
                 self.needs_reset = current.chunks.is_some() && !reply.is_success();
-                let outcome = outcome_from_final_reply(&reply, stage, hop);
+                let outcome = RecipientOutcome::from_reply(&reply, stage, hop);
                 current.set_remaining_outcomes(&outcome);
             }
             CommandStep::FinalDotFor(number) => {
-                current.set_outcome(number, outcome_from_final_reply(&reply, stage, hop))
+                current.set_outcome(number, RecipientOutcome::from_reply(&reply, stage, hop))
             }
             _ => {}
         }
@@ -209,10 +225,14 @@ impl Session {
     }
 
     fn handle_data_reply(&mut self, reply: Reply) {
+        if reply.is_intermediate() && self.has_doubtful_bounce() {
+            return self.abandon_envelope_sent_ahead();
+        }
         let hop = self.config.next_hop;
         let Some(current) = &mut self.current else {
             return;
         };
+        current.is_envelope_aligned = reply.is_intermediate();
         match (
             reply.is_intermediate(),
             current.accepted_recipients().is_empty(),
@@ -257,19 +277,9 @@ impl Session {
             self.needs_reset = matches!(step, CommandStep::Rcpt(_));
         }
         if self.commands.is_empty() {
-            self.finish_transaction()
+            self.check_alignment_and_finish()
         } else {
             self.send_commands()
         }
-    }
-}
-
-/// Builds the outcome for the reply to the final dot. RFC 5321 defines no 3xx here, so delivery is
-/// then ambiguous.
-fn outcome_from_final_reply(reply: &Reply, stage: Stage, hop: NextHopKind) -> RecipientOutcome {
-    let outcome = RecipientOutcome::from_reply(reply, stage, hop);
-    RecipientOutcome {
-        ambiguous: reply.is_intermediate(),
-        ..outcome
     }
 }

@@ -29,7 +29,13 @@ pub(super) struct ActiveTransaction {
     /// Whether MAIL was accepted. The next hop then holds a transaction until it ends or is reset.
     pub(super) mail_accepted: bool,
     /// Whether the final dot was sent, so that the next hop may have accepted the message.
-    final_dot_sent: bool,
+    pub(super) final_dot_sent: bool,
+    /// Whether the caller has supplied any content.
+    has_content: bool,
+    /// Whether DATA got its 354, which shows that the replies to the envelope were not shifted.
+    pub(super) is_envelope_aligned: bool,
+    /// Whether every reply after the one to MAIL was 5xx.
+    pub(super) has_only_permanent_replies: bool,
 }
 
 impl ActiveTransaction {
@@ -43,6 +49,9 @@ impl ActiveTransaction {
             chunks: None,
             mail_accepted: false,
             final_dot_sent: false,
+            has_content: false,
+            is_envelope_aligned: false,
+            has_only_permanent_replies: true,
         }
     }
 
@@ -51,10 +60,33 @@ impl ActiveTransaction {
         &self.accepted_recipients
     }
 
-    /// Returns whether any recipient has been deferred so far.
-    pub(super) fn has_deferrals(&self) -> bool {
-        let mut decided = self.results.iter().flatten();
-        decided.any(|one| one.verdict == DeliveryVerdict::Deferred)
+    /// Returns the outcomes that are decided so far.
+    pub(super) fn outcomes(&self) -> impl Iterator<Item = &RecipientOutcome> {
+        self.results.iter().flatten()
+    }
+
+    /// Returns whether any recipient has this verdict so far.
+    pub(super) fn has_verdict(&self, verdict: DeliveryVerdict) -> bool {
+        self.outcomes().any(|one| one.verdict == verdict)
+    }
+
+    /// Returns whether the next hop is receiving content after DATA, and so may reject it without
+    /// waiting for its end.
+    pub(super) fn is_streaming_content(&self) -> bool {
+        self.has_content && self.chunks.is_none()
+    }
+
+    /// Reopens the outcomes that a shift of the replies may have falsified. The 354 vouches for the
+    /// replies before it, and with LMTP also for the first one after it.
+    pub(super) fn discard_doubtful_outcomes(&mut self, is_lmtp: bool) {
+        if !self.is_envelope_aligned {
+            return self.results.fill(None);
+        }
+        let about_content = (self.results.iter_mut())
+            .filter(|it| it.as_ref().is_some_and(|it| it.stage == Stage::FinalDot));
+        for result in about_content.skip(usize::from(is_lmtp)) {
+            *result = None;
+        }
     }
 
     pub(super) fn mark_recipient_accepted(&mut self, recipient: usize) {
@@ -123,8 +155,10 @@ impl Session {
         if std::mem::take(&mut self.needs_reset) {
             self.commands.push_back(CommandStep::Reset);
         }
-        let steps = self.envelope_steps(&current.transaction);
-        current.chunks = self.uses_bdat().then(ChunkBuffer::default);
+        self.uses_bdat = self.may_use_bdat(&current.transaction);
+        self.is_used = true;
+        let steps = self.envelope_steps(&current.transaction, self.uses_bdat);
+        current.chunks = self.uses_bdat.then(ChunkBuffer::default);
         current.accepted_recipients.reserve(current.results.len());
         self.current = Some(current);
         self.state = ClientSessionState::AwaitingReply;
@@ -142,9 +176,10 @@ impl Session {
     pub(super) fn envelope_steps(
         &self,
         transaction: &Transaction,
+        uses_bdat: bool,
     ) -> impl Iterator<Item = CommandStep> + use<> {
         let recipients = (0..transaction.envelope.recipients.len()).map(CommandStep::Rcpt);
-        let data = (!self.uses_bdat()).then_some(CommandStep::Data);
+        let data = (!uses_bdat).then_some(CommandStep::Data);
         std::iter::once(CommandStep::Mail)
             .chain(recipients)
             .chain(data)
@@ -253,6 +288,7 @@ impl Session {
             return;
         };
         self.deadline = self.now + self.config.timeouts.block;
+        current.has_content = true;
         if current.chunks.is_some() {
             return self.buffer_bdat_content(bytes, last);
         }
@@ -310,11 +346,6 @@ impl Session {
     pub(super) fn finish_transaction(&mut self) {
         if let Some(current) = self.current.take() {
             self.pending.push_back(Output::Done(current.into_outcome()));
-        }
-        if self.needs_reset && self.ahead.is_some() {
-            // The server's state is unknown until it gets RSET, but the next envelope has already
-            // been sent. Its replies cannot be trusted, so close the connection.
-            return self.close();
         }
         self.enter_idle_state();
     }

@@ -21,7 +21,8 @@ pub struct Config {
     pub lmtp: bool,
     /// Use PIPELINING (RFC 2920) where it is offered.
     pub pipelining: bool,
-    /// Use BDAT (RFC 3030) where CHUNKING is offered and PIPELINING is used; never with LMTP.
+    /// Use BDAT (RFC 3030) where CHUNKING is offered and PIPELINING is used, but only for a
+    /// connection's first message, if it has one recipient. Never with LMTP.
     pub chunking: bool,
     /// Whether STARTTLS is used.
     pub tls: StartTlsPolicy,

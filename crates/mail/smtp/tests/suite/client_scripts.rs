@@ -160,8 +160,8 @@ impl ScriptedSession for ScriptedClient {
                 Output::Ask(Question::Body) => events.push("ask: body".into()),
                 Output::Ask(Question::ConfirmFinalDot) => events.push("ask: past dot".into()),
                 Output::Done(outcome) => {
-                    if self.session.sending_ahead_failed(&outcome) {
-                        events.push("sending ahead failed".into());
+                    if let Some(failure) = self.session.sending_ahead_failure(&outcome) {
+                        events.push(format!("sending ahead failed: {failure:?}"));
                     }
                     let TransactionOutcome { recipients } = outcome;
                     events.extend(

@@ -153,9 +153,7 @@ fn send_client_to_server(
     config.chunking = chunking;
     let mut client = client::Session::new(Arc::new(config), now);
     let mut envelope = Envelope::new(ReversePath::parse("a@example.com", false).unwrap());
-    envelope.recipients = ["b@example.org", "c@example.org"]
-        .map(|a| Mailbox::parse(a, false).unwrap())
-        .to_vec();
+    envelope.recipients = vec![Mailbox::parse("b@example.org", false).unwrap()];
     let mut message = Some(client::Transaction {
         envelope,
         size: content.len() as u64,
@@ -302,7 +300,7 @@ proptest! {
     fn content_arrives_unchanged(lines in proptest::collection::vec("[.]{0,2}[a-zA-Z.: é\u{0}]{0,30}\r\n", 0..60), pieces in 1..200usize, wire in 1..200usize, chunking: bool) {
         let content = lines.concat().into_bytes();
         let (got, verdicts) = send_client_to_server(&content, pieces, wire, chunking);
-        prop_assert_eq!(verdicts, [client::DeliveryVerdict::Delivered; 2]);
+        prop_assert_eq!(verdicts, [client::DeliveryVerdict::Delivered]);
         prop_assert_eq!(got, content);
     }
 }
@@ -315,7 +313,7 @@ fn large_content_arrives_unchanged() {
     for pieces in [content.len(), 100_000, 1000] {
         for chunking in [false, true] {
             let (got, verdicts) = send_client_to_server(&content, pieces, 16_384, chunking);
-            assert!(got == content && verdicts == [client::DeliveryVerdict::Delivered; 2]);
+            assert!(got == content && verdicts == [client::DeliveryVerdict::Delivered]);
         }
     }
 }

@@ -543,9 +543,13 @@ impl ConnectionWorker {
                 SmtpSessionEvent::Ask(Question::ConfirmFinalDot) => {
                     connection.flush_if_half_full().await;
                     // This item may need the next transaction for itself: for a substitute sender,
-                    // or for the recipients beyond this batch.
+                    // or for the recipients beyond this batch. A retry after a doubted rejection
+                    // shows its cause only if nothing follows the dot.
                     let batch = work.next_recipient_batch(&connection.hop);
-                    if !has_substitute && batch.len() == work.handout.recipients.len() {
+                    if !has_substitute
+                        && batch.len() == work.handout.recipients.len()
+                        && work.doubted_rejection.is_none()
+                    {
                         self.take_next_item_early(connection).await;
                     }
                     match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {

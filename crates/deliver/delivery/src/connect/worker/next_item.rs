@@ -12,14 +12,16 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, FutureExt, MaybeDone, maybe_done};
 use lease::AttemptStopReason;
 use parking_lot::Mutex;
-use smtp::client::TransactionOutcome;
+use smtp::client::{SendAheadFailure, TransactionOutcome};
 
 use super::ConnectionWorker;
 use super::prepare::{Preparation, content_support};
-use crate::attempt::DeliveryItem;
+use crate::attempt::{self, DeliveryItem, DoubtedRejection};
 use crate::clock::now;
+use crate::connect::capabilities::FEATURE_RETRY_DELAY;
 use crate::connect::connection::Connection;
 use crate::intake::suppress::is_newly_suppressed;
+use crate::route::Hop;
 use crate::route::next_hop::SendPermit;
 
 /// Maximum time that an item waits for the reply to another message's final dot. It is then offered
@@ -29,6 +31,9 @@ const NEXT_ITEM_WAIT_MAX: Duration = Duration::from_secs(2);
 /// is well below [`NEXT_ITEM_WAIT_MAX`], because the connection must be closed if an item is given
 /// back after its envelope was sent.
 pub(super) const PROMPT_ACCEPTANCE_MAX: Duration = Duration::from_secs(1);
+/// How long nothing is sent ahead to a host that deferred a message and then accepted it alone. It
+/// is short because the deferral may have had a passing cause.
+const SUSPENSION_AFTER_DEFERRAL: Duration = Duration::from_secs(600);
 
 /// The future that prepares the next item. It yields `None` if the preparation panicked, in which
 /// case the item has already been deferred.
@@ -41,7 +46,7 @@ pub(super) struct NextItem {
     permit: SendPermit,
     /// The preparation of `work`. The mutex is never locked, and only makes the worker `Sync`.
     preparation: Mutex<PendingPreparation>,
-    /// Whether the finished preparation has been offered to the SMTP session.
+    /// Whether the finished preparation has been offered to the SMTP session, or must not be.
     is_offered: bool,
     give_back_at: Instant,
 }
@@ -86,10 +91,10 @@ impl ConnectionWorker {
             context.outcomes.catch_panic(shared.item, preparing).await
         };
         let next = self.next_item.insert(NextItem {
+            is_offered: work.doubted_rejection.is_some(),
             work,
             permit,
             preparation: Mutex::new(maybe_done(preparation.boxed())),
-            is_offered: false,
             give_back_at: now() + NEXT_ITEM_WAIT_MAX,
         });
         let _ = futures::poll!(next.preparation.get_mut());
@@ -101,6 +106,10 @@ impl ConnectionWorker {
         let Some(next) = &mut self.next_item else {
             return;
         };
+        if connection.is_reading_replies_ahead() {
+            // The item now waits for its own replies, as it would on any other connection.
+            next.give_back_at = now() + NEXT_ITEM_WAIT_MAX;
+        }
         if now() >= next.give_back_at {
             return self.give_back_next_item();
         }
@@ -172,23 +181,57 @@ impl ConnectionWorker {
         }
     }
 
-    /// Records whether the host mishandled an envelope that was sent ahead. Returns `true` if it
-    /// did and certainly has not accepted the message, which may then be resent immediately.
+    /// Records whether sending ahead failed with the host. Returns `true` if it may have, and the
+    /// host certainly has not accepted the message, which may then be resent immediately.
     pub(super) fn should_retry_without_sending_ahead(
         &self,
         connection: &Connection,
+        work: &mut DeliveryItem,
         outcome: &TransactionOutcome,
     ) -> bool {
-        if !connection.sending_ahead_failed(outcome) {
-            return false;
-        }
         let hop = &connection.hop;
-        (self.context.host_capabilities).record_send_ahead_failure(hop.address, now());
+        let is_accepted = attempt::any_recipient_accepted(outcome);
+        let rejections = || {
+            let replies = outcome
+                .recipients
+                .iter()
+                .filter_map(|one| one.reply.as_ref());
+            replies.filter(|reply| !reply.is_success())
+        };
+        // A host that repeats its rejection objects to the message, not to sending ahead.
+        if let Some(doubted) = work.doubted_rejection.take_if(|_| is_accepted)
+            && doubted.host == hop.address
+            && rejections().count() < doubted.recipients
+        {
+            let duration = if doubted.is_permanent {
+                FEATURE_RETRY_DELAY
+            } else {
+                SUSPENSION_AFTER_DEFERRAL
+            };
+            self.suspend_sending_ahead(hop, duration);
+        }
+        match connection.sending_ahead_failure(outcome) {
+            None => return false,
+            Some(SendAheadFailure::Mishandled) => {
+                self.suspend_sending_ahead(hop, FEATURE_RETRY_DELAY);
+            }
+            Some(SendAheadFailure::Rejected) => {
+                work.doubted_rejection = Some(Box::new(DoubtedRejection {
+                    host: hop.address,
+                    recipients: rejections().count(),
+                    is_permanent: rejections().any(message::Reply::is_permanent),
+                }));
+            }
+        }
+        !is_accepted && !outcome.recipients.iter().any(|one| one.ambiguous)
+    }
+
+    fn suspend_sending_ahead(&self, hop: &Hop, duration: Duration) {
+        (self.context.host_capabilities).suspend_sending_ahead(hop.address, now() + duration);
         metrics::counter!("postroad_delivery_send_ahead_failed_total").increment(1);
-        tracing::info!(host = hop.host, address = %hop.address, "a transaction failed after \
-            commands were pipelined behind the end of a message; for a day, this node waits for \
-            this host's reply to each message before it starts the next");
-        !outcome.recipients.iter().any(|one| one.ambiguous)
+        tracing::info!(host = hop.host, address = %hop.address, ?duration, "a transaction failed \
+            after commands were pipelined behind the end of a message; for a while, this node \
+            waits for this host's reply to each message before it starts the next");
     }
 }
 

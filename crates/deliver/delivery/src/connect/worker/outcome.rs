@@ -30,9 +30,11 @@ impl ConnectionWorker {
     ) {
         let hop = &connection.hop;
         // Both checks run, because each also records its failure for the host.
-        let wants_fallback = stopped.is_none()
-            && (self.should_retry_with_data(connection, outcome)
-                | self.should_retry_without_sending_ahead(connection, outcome));
+        let retries_with_data =
+            stopped.is_none() && self.should_retry_with_data(connection, outcome);
+        let retries_alone = stopped.is_none()
+            && self.should_retry_without_sending_ahead(connection, &mut work, outcome);
+        let wants_fallback = retries_with_data || retries_alone;
         self.retry_same_host |= wants_fallback;
         let should_reconnect =
             wants_fallback || connection.has_delivered && attempt::may_need_new_connection(outcome);
@@ -43,9 +45,10 @@ impl ConnectionWorker {
         let logged_out = logged_in && attempt::needs_reauthentication(outcome);
         self.retry_same_host |= logged_out;
         let outcome = deferred_outcome.as_ref().unwrap_or(outcome);
+        // A rejection that is in doubt may throttle, but no rule may make it bounce.
         let overrides = self
             .apply_reply_rules(&work, outcome, hop)
-            .filter(|_| stopped.is_none());
+            .filter(|_| stopped.is_none() && !retries_alone);
         let is_ruled = self.is_throttled
             || overrides
                 .as_ref()

@@ -21,6 +21,7 @@ fn test_item(number: u32) -> DeliveryItem {
         redirect: None,
         screened_keys: Default::default(),
         lost_connections: 0,
+        doubted_rejection: None,
         tried_sources: Default::default(),
         null_sender_refused_by: None,
         unsubscribe: None,
