@@ -658,6 +658,17 @@ spec:
                         rule: "!has(self.pauseSeconds) || self.action == 'SlowDown' || self.action == 'PauseProvider' || self.action == 'PauseSender'"
                     maxItems: 128
                     type: array
+                  sendAheadExceptions:
+                    description: |-
+                      Next hops that get a message's envelope only after they have answered the previous message.
+                      An entry is a hostname, which includes its subdomains, an IP address, or `*` for all. It
+                      matches MX hosts, smart hosts and inbound targets.
+                    items:
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                    maxItems: 100
+                    type: array
                   tenants:
                     description: >-
                       Weights and limits of tenants. A tenant that is not listed has weight 1 and no

@@ -4,6 +4,7 @@
 //! only overrides, which each node applies to its own built-in data.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use message::EnhancedCode;
@@ -20,6 +21,9 @@ pub use crate::reply_rule::ReplyRule;
 use crate::reply_text::{NormalizedReplyText, spellings_echoed_in_replies};
 pub use crate::shared_limits::SharedLimits;
 use crate::yaml_tree::YamlNode;
+
+/// The entry of `sendAheadExceptions` that matches every next hop.
+pub(crate) const ANY_NEXT_HOP: &str = "*";
 
 static BUILT_IN_PACING: LazyLock<PacingConfig> =
     LazyLock::new(|| read_built_in(include_str!("pacing/providers.yaml")));
@@ -78,6 +82,7 @@ pub struct PacingConfig {
     by_suffix: Arc<BTreeMap<Arc<str>, Arc<MailboxProvider>>>,
     tenants: Arc<BTreeMap<Arc<str>, TenantPacing>>,
     reply_rules: Arc<[ReplyRule]>,
+    send_ahead_exceptions: Arc<[String]>,
 }
 
 impl Default for PacingConfig {
@@ -187,6 +192,24 @@ impl PacingConfig {
         &self.reply_rules
     }
 
+    /// The hostname suffixes and IP addresses to which no envelope is sent ahead, or `*`.
+    pub fn send_ahead_exceptions(&self) -> &[String] {
+        &self.send_ahead_exceptions
+    }
+
+    /// Returns whether the next hop with this name (lower case) and address may get an envelope
+    /// before it has answered the previous message.
+    pub fn allows_sending_ahead(&self, host: &str, address: IpAddr) -> bool {
+        let host = host.trim_end_matches('.');
+        let matches = |entry: &String| match entry.parse::<IpAddr>() {
+            Ok(ip) => ip == address.to_canonical(),
+            Err(_) => {
+                entry == ANY_NEXT_HOP || host_and_parent_domains(host).any(|name| name == entry)
+            }
+        };
+        !self.send_ahead_exceptions.iter().any(matches)
+    }
+
     /// Applies a RelayCluster's overrides to the built-in providers and rules.
     ///
     /// # Errors
@@ -241,6 +264,7 @@ impl PacingConfig {
             by_suffix: Arc::new(by_suffix),
             tenants: Arc::new(tenants),
             reply_rules: rules.into(),
+            send_ahead_exceptions: body.send_ahead_exceptions.as_slice().into(),
         })
     }
 }
@@ -291,6 +315,7 @@ fn read_built_in(text: &str) -> PacingConfig {
         by_suffix: Arc::default(),
         tenants: Arc::default(),
         reply_rules: Vec::new().into(),
+        send_ahead_exceptions: Arc::default(),
     };
     let mut check = FieldErrorCollector::default();
     let body = encode_pacing(&mut check, &spec, &empty);

@@ -32,6 +32,8 @@ const REWRITING_FEATURE_LEVEL: u32 = 5;
 /// The first node feature level that supports a DeliveryPool's `serves`, source addresses, warm-up,
 /// reputation checks and one-click unsubscribe.
 pub(crate) const SENDING_FEATURE_LEVEL: u32 = 6;
+/// The first node feature level that supports `pacing.sendAheadExceptions`.
+const SEND_AHEAD_FEATURE_LEVEL: u32 = 7;
 /// A host name that never resolves, since its top-level domain is reserved.
 const NO_SUCH_HOST: &str = "needs-a-newer-node.invalid";
 /// A name that no Secret can have, since Kubernetes forbids underscores.
@@ -51,6 +53,12 @@ impl FeatureLevelRequirement {
         match document.key.kind {
             DocumentKind::RelayCluster => {
                 let body = ClusterBody::decode(body).ok()?;
+                if (body.pacing.iter()).any(|pacing| !pacing.send_ahead_exceptions.is_empty()) {
+                    return Some(FeatureLevelRequirement::new(
+                        "pacing.sendAheadExceptions",
+                        SEND_AHEAD_FEATURE_LEVEL,
+                    ));
+                }
                 let checks = body.block_list_checks.as_ref().map(|_| "blockListChecks");
                 let pools = body.delivery_pools.first();
                 let pools = pools.map(|_| "a DeliveryPool's serves, overflowPool or sources");

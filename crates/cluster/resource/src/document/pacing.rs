@@ -16,6 +16,10 @@ pub struct PacingBody {
     /// The built-in rules do not apply.
     #[prost(bool, tag = "4")]
     pub without_built_in_replies: bool,
+    /// Next hops to which no envelope is sent ahead: host name suffixes as lower-case A-labels, IP
+    /// addresses in canonical form, or `*`.
+    #[prost(string, repeated, tag = "5")]
+    pub send_ahead_exceptions: Vec<String>,
 }
 
 /// A mailbox provider.

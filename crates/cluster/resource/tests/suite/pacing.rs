@@ -390,3 +390,25 @@ fn entries_that_can_match_no_mail_get_a_warning() {
         assert!(text.contains(field), "{pacing}: {text}");
     }
 }
+
+#[test]
+fn send_ahead_exceptions_match_names_and_addresses() {
+    let entries = "['MX.Old.Example.', '*.slow.example', 192.0.2.7, '[2001:DB8::7]']";
+    let pacing = compile_pacing_spec(&format!("{{sendAheadExceptions: {entries}}}")).unwrap();
+    for (host, address, is_allowed) in [
+        ("mx.old.example", "192.0.2.1", false),
+        ("a.mx.old.example.", "192.0.2.1", false),
+        ("in.slow.example", "192.0.2.1", false),
+        ("any.example", "192.0.2.7", false),
+        ("any.example", "2001:db8::7", false),
+        ("old.example", "192.0.2.1", true),
+        ("notslow.example", "192.0.2.1", true),
+    ] {
+        let found = pacing.allows_sending_ahead(host, address.parse().unwrap());
+        assert_eq!(found, is_allowed, "{host} {address}");
+    }
+    let all = compile_pacing_spec("{sendAheadExceptions: ['*']}").unwrap();
+    assert!(!all.allows_sending_ahead("any.example", [192, 0, 2, 1].into()));
+    let error = compile_pacing_spec("{sendAheadExceptions: ['mx.example:25']}").unwrap_err();
+    assert!(error.contains("sendAheadExceptions[0]"), "{error}");
+}

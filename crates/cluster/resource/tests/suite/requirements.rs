@@ -127,3 +127,15 @@ fn catch_needs_level_3_and_blocks_delivery_on_older_nodes() {
     spec["delivery"]["redirectTo"] = json!("qa@shop.example");
     assert!(compile_resources(&[("RelayCluster", "shop", spec)]).is_err());
 }
+
+#[test]
+fn send_ahead_exceptions_need_level_7() {
+    let spec = json!({"reputation": {}, "pacing": {"sendAheadExceptions": ["mx.example"]}});
+    let needs = feature_level_requirement("RelayCluster", spec).unwrap();
+    assert_eq!(
+        (&*needs.field, needs.feature_level),
+        ("pacing.sendAheadExceptions", 7)
+    );
+    let spec = json!({"pacing": {"builtInReplies": "Disabled"}});
+    assert_eq!(feature_level_requirement("RelayCluster", spec), None);
+}

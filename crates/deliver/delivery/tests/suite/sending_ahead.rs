@@ -260,6 +260,28 @@ async fn reply_to_mail_is_not_taken_for_a_missing_one() {
 }
 
 #[tokio::test]
+async fn nothing_is_sent_ahead_to_an_excepted_host() {
+    let target = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: d}\n\
+        spec: {domain: d.test, inbound: {targets: [{host: mx.d.test, port: PORT}]}}";
+    let smart_host = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\n\
+        metadata: {name: out}\nspec: {egress: {smartHost: {host: mx.d.test, port: PORT}}}";
+    for route in ["", target, smart_host] {
+        for (entry, envelopes_ahead) in [("d.test", 0), ("127.0.0.2", 0), ("other.test", 2)] {
+            let manifests = format!(
+                "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: relay}}\n\
+                 spec: {{pacing: {{sendAheadExceptions: [{entry}]}}}}\n---\n{route}"
+            );
+            let normal = |_: &str, _| ServerAction::Normal;
+            let backlog =
+                Backlog::start_with(normal, |env, _| env.load_manifests(&manifests)).await;
+            backlog.assert_verdicts([Delivered; MESSAGES]).await;
+            let seen = backlog.connections_and_envelopes_ahead();
+            assert_eq!(seen, (1, envelopes_ahead), "{entry} {route}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn lost_reply_leaves_only_the_earlier_message_in_doubt() {
     let backlog = Backlog::start(once("DOT", 1, ServerAction::Disconnect)).await;
     let wanted = [Delivered, Deferred, Delivered, Delivered];

@@ -143,7 +143,8 @@ fn pacing_json(pacing: &PacingConfig) -> Value {
         json!({ "name": &*rule.name, "action": rule.action, "pause_seconds": pause, "built_in": rule.built_in })
     });
     json!({ "providers": providers.collect::<Vec<_>>(), "tenants": tenants.collect::<Vec<_>>(),
-            "replies": replies.collect::<Vec<_>>() })
+            "replies": replies.collect::<Vec<_>>(),
+            "send_ahead_exceptions": pacing.send_ahead_exceptions() })
 }
 
 /// Returns the summary as text lines. Pools and timings appear only if they are declared.
@@ -333,6 +334,10 @@ fn describe_pacing(pacing: &PacingConfig) -> Vec<String> {
     }
     if !pacing.reply_rules().iter().any(|rule| rule.built_in) {
         lines.push("built-in reply rules are disabled".into());
+    }
+    if !pacing.send_ahead_exceptions().is_empty() {
+        let hosts = pacing.send_ahead_exceptions().join(", ");
+        lines.push(format!("no envelope is sent ahead to: {hosts}"));
     }
     lines
 }

@@ -331,8 +331,13 @@ fn describe_pacing(body: &PacingBody) -> (String, Value) {
     if body.without_built_in_replies {
         summary += ", no built-in reply rules";
     }
+    if !body.send_ahead_exceptions.is_empty() {
+        let count = body.send_ahead_exceptions.len();
+        summary += &format!(", {count} exception(s) from sending ahead");
+    }
     let all = json!({ "providers": providers.collect::<Vec<_>>(), "tenants": tenants.collect::<Vec<_>>(),
-                      "replies": replies.collect::<Vec<_>>(), "built_in_replies": !body.without_built_in_replies });
+                      "replies": replies.collect::<Vec<_>>(), "built_in_replies": !body.without_built_in_replies,
+                      "send_ahead_exceptions": body.send_ahead_exceptions });
     (summary, all)
 }
 

@@ -33,7 +33,7 @@ const QUEUE_NODES_CHECKED_SINCE: u32 = 2;
 /// The version number of the config features that this build supports, which nodes report to the
 /// queue. Raise it when adding a setting that older nodes would silently ignore, so that admin
 /// commands can detect those nodes.
-pub const CONFIG_FEATURE_LEVEL: u32 = 6;
+pub const CONFIG_FEATURE_LEVEL: u32 = 7;
 /// Maximum number of config documents requested per page.
 const CONFIG_DOCUMENTS_PER_PAGE: u32 = 1_000;
 

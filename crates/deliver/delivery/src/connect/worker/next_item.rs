@@ -77,6 +77,8 @@ impl ConnectionWorker {
             && (self.warm_up_allowance()).is_none_or(|one| one.share().is_complete())
             && self.next_hop.has_backlog_for_busy_connections()
             && (self.context.host_capabilities).may_send_ahead(hop.address, now())
+            && (self.context.limits.rules().pacing)
+                .allows_sending_ahead(&hop.host, hop.address.ip())
             && self.may_start_another_item(connection);
         if !is_worthwhile {
             return;

@@ -6,10 +6,11 @@ use super::{MailboxProviderSpec, PacingSpec, ReplyAction, ReplyRuleSpec, TenantP
 use crate::document::{MailboxProviderBody, PacingBody, ReplyRuleBody, TenantPacingBody};
 use crate::encode::FieldErrorCollector;
 use crate::kind::Switch;
-use crate::pacing::PacingConfig;
+use crate::pacing::{ANY_NEXT_HOP, PacingConfig};
 use crate::reply_rule::{StatusCodePattern, parse_phrase};
 use crate::shared_limits;
-use crate::validate::{check_bounds, parse_any_domain, parse_dns_label};
+use crate::target::Host;
+use crate::validate::{HostError, check_bounds, parse_any_domain, parse_dns_label, parse_host};
 
 /// Maximum providers per RelayCluster. Few receivers are large enough to need an entry.
 const MAILBOX_PROVIDERS_MAX: usize = 128;
@@ -32,6 +33,8 @@ const PATTERNS_PER_RULE_MAX: usize = 64;
 /// Maximum pause in seconds that a reply rule may set: one day. Mail bounces after a few days and
 /// should get several attempts first.
 const PAUSE_SECONDS_MAX: u32 = 86_400;
+/// Maximum entries in `spec.pacing.sendAheadExceptions`. Nodes find most such hosts by themselves.
+const SEND_AHEAD_EXCEPTIONS_MAX: usize = 100;
 
 /// Encodes the overrides in `spec` of the built-in providers and rules, recording errors in
 /// `check`.
@@ -49,6 +52,12 @@ pub(crate) fn encode_pacing(
 
     let mut body = PacingBody {
         without_built_in_replies: spec.built_in_replies == Switch::Disabled,
+        send_ahead_exceptions: check.parse_each(
+            "spec.pacing.sendAheadExceptions",
+            SEND_AHEAD_EXCEPTIONS_MAX,
+            &spec.send_ahead_exceptions,
+            |text| parse_send_ahead_exception(text),
+        ),
         ..PacingBody::default()
     };
     let mut owners = built_in_providers_by_suffix(spec, built_in);
@@ -174,6 +183,18 @@ struct InvalidMxSuffix {
 fn parse_mx_suffix(text: &str) -> Result<String, InvalidMxSuffix> {
     let bare = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
     parse_any_domain(bare.unwrap_or(text)).map_err(|_| InvalidMxSuffix { input: text.into() })
+}
+
+/// Parses `*`, an IP address or a hostname suffix, ignoring a leading `*.` or `.`.
+fn parse_send_ahead_exception(text: &str) -> Result<String, HostError> {
+    if text == ANY_NEXT_HOP {
+        return Ok(text.into());
+    }
+    let bare = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
+    Ok(match parse_host(bare.unwrap_or(text))? {
+        Host::Name(name) => name.trim_end_matches('.').into(),
+        Host::Ip(ip) => ip.to_string(),
+    })
 }
 
 fn encode_tenant(

@@ -38,6 +38,15 @@ pub struct PacingSpec {
     pub replies: Vec<ReplyRuleSpec>,
     /// Whether the built-in reply rules apply after the rules in `replies`.
     pub built_in_replies: Switch,
+    /// Next hops that get a message's envelope only after they have answered the previous message.
+    /// An entry is a hostname, which includes its subdomains, an IP address, or `*` for all. It
+    /// matches MX hosts, smart hosts and inbound targets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(length(max = 100), inner(length(min = 1, max = 256)))
+    )]
+    pub send_ahead_exceptions: Vec<String>,
 }
 
 /// A mailbox provider that hosts mail for many domains.
