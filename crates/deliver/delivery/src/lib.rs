@@ -68,9 +68,8 @@ use lease::LeaseManager;
 const FINAL_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often shutdown checks whether any items are still leased.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long startup waits for the list of delivery pauses. If the queue's control group is
-/// unavailable, delivery starts without the list.
-const INITIAL_PAUSES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long startup waits for the list of delivery pauses before it logs a warning.
+const PAUSES_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Path of the Linux boot ID. An earlier process with the same boot ID and data directory must be
 /// dead.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -144,7 +143,7 @@ pub async fn run(
     let node::LeaseDriverInputs {
         leasing,
         notices,
-        mut pauses_received,
+        pauses_received,
     } = node::start_node_tasks(inputs, &stopped);
     let (outcomes, dispatcher) = (leasing.outcomes.clone(), leasing.dispatcher.clone());
     restore_from_journal(&outcomes, &mut leases, replay);
@@ -157,8 +156,7 @@ pub async fn run(
         stopped.clone(),
     );
     tokio::spawn(async move {
-        let _ =
-            tokio::time::timeout(INITIAL_PAUSES_TIMEOUT, pauses_received.wait_for(|is| *is)).await;
+        wait_for_pauses(pauses_received).await;
         leasing.await;
     });
     tracing::info!(name = configured.config.name, "delivering");
@@ -174,6 +172,21 @@ pub async fn run(
     )
     .await;
     Ok(())
+}
+
+/// Waits until the node knows which mail is paused, or is shutting down. Mail that was paused
+/// because it must not leave cannot be recalled, so there is no timeout.
+async fn wait_for_pauses(mut received: watch::Receiver<bool>) {
+    let is_late = tokio::time::timeout(PAUSES_WARNING_DELAY, received.wait_for(|is| *is))
+        .await
+        .is_err();
+    if is_late {
+        tracing::warn!(
+            "this node delivers no mail until the queue's control group has told it which mail is \
+             paused; check the queue nodes with `postroad status`"
+        );
+        let _ = received.wait_for(|is| *is).await;
+    }
 }
 
 /// Returns a process ID that exceeds any earlier one in the same boot: kernel uptime, which clock

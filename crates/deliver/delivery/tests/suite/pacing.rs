@@ -348,3 +348,22 @@ async fn idle_connections_close_at_node_limit() {
     }
     node.shut_down().await;
 }
+
+#[tokio::test]
+async fn new_node_delivers_nothing_until_it_knows_the_pauses() {
+    let mut env = TestEnv::new().await;
+    let remote = env
+        .start_mx_host("d.test", |_, _| ServerAction::Normal)
+        .await;
+    let (_silent, address) = fake_queue::bind_loopback().await;
+    env.queue.set_control_leader(&address);
+    let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
+    let node = env.spawn_node(env.long_timeout_config());
+    // Longer than the delay after which the node logs a warning.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    assert_eq!(remote.step_count("CONNECT"), 0);
+    env.queue.set_control_leader(&env.queue.address);
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(verdicts(&results), [Delivered]);
+    node.shut_down().await;
+}

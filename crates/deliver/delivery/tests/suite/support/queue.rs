@@ -87,6 +87,11 @@ impl FakeQueue {
         self.topology.send_modify(raise);
     }
 
+    /// Announces `address` as that of the control group's leader.
+    pub fn set_control_leader(&self, address: &str) {
+        (self.topology).send_modify(|topology| topology.groups[0].leader_address = address.into());
+    }
+
     /// Queues a message to `domain`. It is leased as soon as the delivery node has flow-control
     /// credit.
     pub fn append(&self, domain: &str, recipients: &[&str], body: impl Into<Bytes>) -> Ulid {
