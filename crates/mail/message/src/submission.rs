@@ -6,7 +6,7 @@
 
 use memchr::memchr;
 
-use crate::header::{HeaderScanner, HeaderSummary, field_name};
+use crate::header::{Field, HeaderScanner, HeaderSummary, field_name, split_fields};
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX};
 use crate::mbox::{is_mbox_line, starts_like_mbox_line};
 use crate::send_options::{FieldOptions, InvalidOptionField, OptionField};
@@ -132,7 +132,7 @@ impl SubmissionHeaderFixer {
     /// times larger than the fields.
     fn field_names_and_offsets(&self) -> Vec<(String, usize)> {
         let (mut starts, mut at) = (Vec::new(), self.mbox_end);
-        for field in crate::header::split_fields(&self.buffer[at..self.end]) {
+        for field in split_fields(&self.buffer[at..self.end]) {
             starts.push((String::from_utf8_lossy(field.name).to_ascii_lowercase(), at));
             at += field.whole.len();
         }
@@ -160,12 +160,13 @@ impl SubmissionHeaderFixer {
             .map(|((name, from), to)| (&**name, &self.buffer[*from..to]))
             .collect();
         let options = take_option_fields(&mut fields);
-        let mut signed = [&REMOVED_FIELDS[..], &REQUIRED_FIELDS[..]].concat();
-        signed.retain(|name| fields.iter().any(|field| signature_covers(*field, name)));
+        for name in REMOVED_FIELDS {
+            remove_unsigned(&mut fields, name);
+        }
+        let mut signed = REQUIRED_FIELDS.to_vec();
+        signed.retain(|name| most_signed(&fields, name) > 0);
         fields.retain(|(name, field)| {
-            let is_unwanted =
-                REMOVED_FIELDS.contains(name) || REQUIRED_FIELDS.contains(name) && is_empty(field);
-            !is_unwanted || signed.contains(name)
+            !(REQUIRED_FIELDS.contains(name) && is_empty(field)) || signed.contains(name)
         });
         let has = |name: &str| fields.iter().any(|(field, _)| *field == name);
         let mut content = Vec::with_capacity(self.buffer.len() + 256);
@@ -211,27 +212,60 @@ fn take_option_fields(fields: &mut Vec<(&str, &[u8])>) -> Result<FieldOptions, I
         }
     }
     for name in present {
-        if !fields.iter().any(|field| signature_covers(*field, name)) {
-            fields.retain(|(other, _)| *other != name);
-        }
+        remove_unsigned(fields, name);
     }
     Ok(options)
 }
 
-/// Returns whether a DKIM or ARC signature in the header `block` covers the fields named `name`.
-pub fn is_field_signed(block: &[u8], name: &str) -> bool {
-    crate::header::split_fields(block).any(|field| {
-        let mut signatures = SIGNATURE_FIELDS.iter();
-        let signature = signatures.find(|signature| field.has_name(signature.as_bytes()));
-        signature.is_some_and(|signature| signature_covers((signature, field.whole), name))
-    })
+/// Removes the fields named `name` that no signature covers.
+fn remove_unsigned(fields: &mut Vec<(&str, &[u8])>, name: &str) {
+    let present = fields.iter().filter(|(other, _)| *other == name).count();
+    let mut unsigned = present.saturating_sub(most_signed(fields, name));
+    fields.retain(|(other, _)| {
+        let is_removed = *other == name && unsigned > 0;
+        unsigned -= usize::from(is_removed);
+        !is_removed
+    });
 }
 
-/// Returns whether the field is a signature that covers `name`, including its absence.
-fn signature_covers((field, text): (&str, &[u8]), name: &str) -> bool {
-    let mut words = text.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
-    SIGNATURE_FIELDS.contains(&field)
-        && words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
+/// Returns whether a DKIM or ARC signature in the header `block` covers the fields named `name`,
+/// or their absence.
+pub fn is_field_signed(block: &[u8], name: &str) -> bool {
+    signed_field_count(block, name) > 0
+}
+
+/// Returns how many of the fields named `name` a DKIM or ARC signature in the header `block` covers.
+/// They are the last ones (RFC 6376 section 5.4.2). The count can exceed the number of fields.
+pub fn signed_field_count(block: &[u8], name: &str) -> usize {
+    let is_signature = |field: &Field<'_>| {
+        let mut signatures = SIGNATURE_FIELDS.iter();
+        signatures.any(|signature| field.has_name(signature.as_bytes()))
+    };
+    let signatures = split_fields(block).filter(is_signature);
+    let counts = signatures.map(|signature| times_listed(signature.value, name));
+    counts.max().unwrap_or(0)
+}
+
+/// Like [`signed_field_count`], for fields with their names in lower case.
+fn most_signed(fields: &[(&str, &[u8])], name: &str) -> usize {
+    let signatures = fields.iter().filter(|it| SIGNATURE_FIELDS.contains(&it.0));
+    let counts = signatures.map(|(_, field)| times_listed(field_value(field), name));
+    counts.max().unwrap_or(0)
+}
+
+/// Returns how often the `h=` tag of a signature lists `name`. Tag names are case-sensitive, and a
+/// repeated tag makes the signature invalid (RFC 6376 section 3.2).
+fn times_listed(signature: &[u8], name: &str) -> usize {
+    let mut lists = signature.split(|byte| *byte == b';').filter_map(|tag| {
+        let rest = tag.trim_ascii_start().strip_prefix(b"h")?;
+        rest.trim_ascii_start().strip_prefix(b"=")
+    });
+    let (Some(list), None) = (lists.next(), lists.next()) else {
+        return 0;
+    };
+    list.split(|byte| *byte == b':')
+        .filter(|listed| listed.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
+        .count()
 }
 
 /// Returns the text after the colon.
@@ -463,6 +497,46 @@ mod tests {
         ] {
             assert_eq!(fix_submitted_message(&given.replace('|', "\r\n")), taken);
         }
+    }
+
+    #[test]
+    fn only_the_list_of_signed_fields_keeps_a_private_field() {
+        let rest = "From: x|Date: d|Message-ID: <1>||text|";
+        for signature in ["DKIM-Signature", "arc-message-signature"] {
+            for name in ["Bcc", "Resent-Bcc", "Return-Path", "X-Postroad-Tag"] {
+                for (tags, is_kept) in [
+                    ("h=from:NAME", true),
+                    ("v=1;|\th| =| from :|\tNAME| ;b=x", true),
+                    ("h=from; s=NAME", false),
+                    ("h=from; d=NAME.example", false),
+                    ("h=from; b=x/NAME+x", false),
+                    ("bh=NAME; h=from", false),
+                    ("h=from; z=To:y:NAME:z", false),
+                    ("h=from:X-NAME:NAME.x:x_NAME", false),
+                    ("H=NAME", false),
+                    ("h=from; h=NAME", false),
+                ] {
+                    let tags = tags.replace("NAME", &name.to_uppercase());
+                    let signed = format!("{signature}: {tags}|");
+                    let given = format!("{signed}{name}: y|{rest}");
+                    let content = given.replace('|', "\r\n");
+                    let expected = if is_kept { given } else { signed + rest };
+                    assert_eq!(fix_submitted_message(&content), expected);
+                    assert_eq!(is_field_signed(content.as_bytes(), name), is_kept, "{tags}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_signature_keeps_only_as_many_fields_as_it_lists() {
+        let (signature, rest) = (
+            "DKIM-Signature: h=bcc|",
+            "From: x|Date: d|Message-ID: <1>||",
+        );
+        let given = format!("Bcc: added|{signature}Bcc: signed|Resent-Bcc: other|{rest}");
+        let taken = fix_submitted_message(&given.replace('|', "\r\n"));
+        assert_eq!(taken, format!("{signature}Bcc: signed|{rest}"));
     }
 
     proptest! {

@@ -5,7 +5,9 @@ use std::io::BufRead;
 
 use message::header::{Field, field_name, split_fields};
 use message::mime::{FieldWriter, address_spans};
-use message::submission::{DefaultHeaderFields, SubmissionHeaderFixer, is_field_signed};
+use message::submission::{
+    DefaultHeaderFields, SubmissionHeaderFixer, is_field_signed, signed_field_count,
+};
 use message::{AddressError, DsnNotifyFlags, Mailbox};
 
 use super::error::SendmailError;
@@ -99,13 +101,20 @@ impl<'a> InputMessage<'a> {
             let mut named = self.fields().filter(|it| it.has_name(name.as_bytes()));
             named.all(|field| field.value.trim_ascii().is_empty()) && !is_signed(name)
         };
-        let mut hidden = HIDDEN_FIELDS.to_vec();
-        hidden.retain(|name| !is_signed(name));
+        let mut unsigned = HIDDEN_FIELDS.map(|name| {
+            let present = self.fields().filter(|it| it.has_name(name.as_bytes()));
+            let signed = signed_field_count(self.header, name);
+            (name, present.count().saturating_sub(signed))
+        });
         let mut rewritten = ADDRESS_FIELDS.to_vec();
         rewritten.retain(|name| !is_signed(name));
         let mut content = Vec::with_capacity(self.header.len() + self.body.len());
-        for field in self.fields().filter(|field| !has_any_name(field, &hidden)) {
-            if has_any_name(&field, &rewritten) {
+        for field in self.fields() {
+            let mut hidden = unsigned.iter_mut();
+            let hidden = hidden.find(|(name, left)| *left > 0 && field.has_name(name.as_bytes()));
+            if let Some((_, left)) = hidden {
+                *left -= 1;
+            } else if has_any_name(&field, &rewritten) {
                 host.write_field(&field, &mut content);
             } else {
                 content.extend_from_slice(field.whole);
@@ -324,6 +333,14 @@ mod tests {
         ] {
             assert_eq!(complete(input, "Ann Lee"), expected, "{input}");
         }
+    }
+
+    #[test]
+    fn only_a_signed_blind_copy_stays() {
+        let signature = "DKIM-Signature: s=resent-bcc; h=bcc\r\n";
+        let kept = format!("{signature}Bcc: signed\r\nFrom: a\r\n");
+        let given = format!("Bcc: added\nResent-Bcc: other\n{kept}");
+        assert_eq!(complete(&given, ""), format!("{kept}{DATE}\r\n"));
     }
 
     #[test]
