@@ -67,7 +67,7 @@ pub fn header(input: &[u8]) -> bool {
 
     let mut submitted = SubmissionHeaderFixer::new(DefaultHeaderFields {
         from: Some("ann@shop.example".into()),
-        date: "Thu, 17 Dec 2026 10:00:00 +0000".into(),
+        unix_ms: 1_797_501_600_000,
         message_id: "<1@shop.example>".into(),
     });
     let submission = submitted.push(input).unwrap_or_else(|| submitted.finish());

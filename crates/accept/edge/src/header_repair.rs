@@ -53,7 +53,7 @@ impl HeaderRepair {
         let id = Ulid::from_parts(unix_millis, rand::random());
         let header = SubmissionHeaderFixer::new(DefaultHeaderFields {
             from: sender.map(|sender| format!("<{sender}>")),
-            date: message::time::format_rfc5322_date(unix_millis),
+            unix_ms: unix_millis,
             message_id: format!("<{id}@{domain}>"),
         });
         HeaderRepair::Collecting(Box::new(header), None)
@@ -79,6 +79,14 @@ impl IncomingMessage {
             }
         }
         None
+    }
+
+    /// Makes the send time of an HTTP request the Date of a message that has none. Call it before
+    /// the first content.
+    pub fn set_default_date(&mut self, send_at_ms: u64) {
+        if let HeaderRepair::Collecting(header, _) = &mut self.header {
+            header.set_send_time(send_at_ms);
+        }
     }
 
     /// Returns true until the header of a submitted message is complete.

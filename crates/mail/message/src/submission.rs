@@ -10,6 +10,7 @@ use crate::header::{Field, HeaderScanner, HeaderSummary, field_name, split_field
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX};
 use crate::mbox::{is_mbox_line, starts_like_mbox_line};
 use crate::send_options::{FieldOptions, InvalidOptionField, OptionField};
+use crate::time::format_rfc5322_date;
 
 /// Fields that are removed. Blind copies must stay hidden (RFC 5322 section 3.6.3), and only the
 /// final server writes Return-Path (RFC 5321 section 4.4).
@@ -41,8 +42,8 @@ const COMMON_FIELD_PREFIXES: [&str; 5] = ["x-", "content-", "resent-", "received
 pub struct DefaultHeaderFields {
     /// The author's address. `None` for the null path or a non-ASCII address.
     pub from: Option<String>,
-    /// The Date value; see [`crate::time::format_rfc5322_date`].
-    pub date: String,
+    /// The time for Date, in milliseconds since the Unix epoch. A later send time takes its place.
+    pub unix_ms: u64,
     /// The Message-ID, including angle brackets.
     pub message_id: String,
 }
@@ -121,6 +122,11 @@ impl SubmissionHeaderFixer {
         self.build_fixed_header(self.end)
     }
 
+    /// Sets a send time that was given outside the header.
+    pub fn set_send_time(&mut self, unix_ms: u64) {
+        self.defaults.unix_ms = self.defaults.unix_ms.max(unix_ms);
+    }
+
     /// Returns the number of buffered bytes.
     pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
@@ -182,7 +188,10 @@ impl SubmissionHeaderFixer {
         if let Some(from) = &self.defaults.from {
             add("From", from);
         }
-        add("Date", &self.defaults.date);
+        // Mail programs show and sort by Date, so scheduled mail would arrive looking old.
+        let send_at_ms = options.as_ref().ok().and_then(|it| it.send_at_ms);
+        let date_ms = self.defaults.unix_ms.max(send_at_ms.unwrap_or(0));
+        add("Date", &format_rfc5322_date(date_ms));
         add("Message-ID", &self.defaults.message_id);
         content.extend_from_slice(b"\r\n");
         let mut scanner = HeaderScanner::new(usize::MAX);
@@ -293,10 +302,12 @@ mod tests {
 
     use super::*;
 
+    const NOW_MS: u64 = 1_700_000_000_000;
+
     fn fix_submitted_message(text: &str) -> String {
         let defaults = || DefaultHeaderFields {
             from: Some("<a@b.example>".into()),
-            date: "DATE".into(),
+            unix_ms: NOW_MS,
             message_id: "<ID>".into(),
         };
         let all = |size: usize| {
@@ -323,6 +334,7 @@ mod tests {
         };
         let whole = all(text.len().max(1));
         assert_eq!(all(1), whole, "octet by octet");
+        let whole = whole.replace(&format_rfc5322_date(NOW_MS), "DATE");
         whole.replace("\r\n", "|")
     }
 
@@ -456,7 +468,7 @@ mod tests {
             "From a@b.example Thu Dec 17 10:00:00 2026|Subject: \u{fc}|Message-ID: <1@x>||text|";
         let defaults = DefaultHeaderFields {
             from: Some("<a@b.example>".into()),
-            date: "DATE".into(),
+            unix_ms: NOW_MS,
             message_id: "<ID>".into(),
         };
         let mut header = SubmissionHeaderFixer::new(defaults);
@@ -480,6 +492,20 @@ mod tests {
         ] {
             let taken = fix_submitted_message(&format!("{given}{rest}").replace('|', "\r\n"));
             assert_eq!(taken, format!("{kept}{rest}"));
+        }
+    }
+
+    #[test]
+    fn an_added_date_is_the_send_time_unless_that_has_passed() {
+        for (send_at, date) in [
+            (
+                "2030-01-31T10:00:00+01:00",
+                "Thu, 31 Jan 2030 09:00:00 +0000",
+            ),
+            ("2001-01-01T00:00:00Z", "DATE"),
+        ] {
+            let taken = fix_submitted_message(&format!("X-Postroad-Send-At: {send_at}\r\n\r\n"));
+            assert!(taken.contains(&format!("|Date: {date}|")), "{taken}");
         }
     }
 

@@ -58,6 +58,8 @@ pub struct InputMessage<'a> {
     /// The header block as given. Empty if the input is only a body.
     header: &'a [u8],
     body: &'a [u8],
+    /// The send time that the header asks for, or 0.
+    send_at_ms: u64,
 }
 
 impl<'a> InputMessage<'a> {
@@ -66,13 +68,18 @@ impl<'a> InputMessage<'a> {
     pub fn new(content: &'a [u8]) -> InputMessage<'a> {
         let mut fixer = SubmissionHeaderFixer::new(DefaultHeaderFields {
             from: None,
-            date: String::new(),
+            unix_ms: 0,
             message_id: String::new(),
         });
         let fixed = fixer.push(content).unwrap_or_else(|| fixer.finish());
         let body_bytes = fixed.content.len() - fixed.header.size;
         let (header, body) = content.split_at(content.len().saturating_sub(body_bytes));
-        InputMessage { header, body }
+        let send_at_ms = fixed.options.ok().and_then(|options| options.send_at_ms);
+        InputMessage {
+            header,
+            body,
+            send_at_ms: send_at_ms.unwrap_or(0),
+        }
     }
 
     /// Returns the fields, without an mbox separator and the blank line.
@@ -124,7 +131,7 @@ impl<'a> InputMessage<'a> {
             write_from(author, full_name, &mut content);
         }
         if is_missing("Date") {
-            let date = message::time::format_rfc5322_date(unix_ms);
+            let date = message::time::format_rfc5322_date(unix_ms.max(self.send_at_ms));
             content.extend_from_slice(format!("Date: {date}\r\n").as_bytes());
         }
         content.extend_from_slice(b"\r\n");
@@ -333,6 +340,13 @@ mod tests {
         ] {
             assert_eq!(complete(input, "Ann Lee"), expected, "{input}");
         }
+    }
+
+    #[test]
+    fn scheduled_mail_is_dated_by_its_send_time() {
+        let completed = complete("X-Postroad-Send-At: 2030-01-31T09:00:00Z\n", "");
+        let date = "Date: Thu, 31 Jan 2030 09:00:00 +0000\r\n";
+        assert!(completed.contains(date), "{completed}");
     }
 
     #[test]

@@ -69,6 +69,9 @@ impl MailClient {
             is_submitter: transaction.is_submission,
         };
         let mut incoming = appender.begin_message(envelope.into(), client, bytes_max);
+        if let Some(send_at_ms) = transaction.requested_options.send_at_ms {
+            incoming.set_default_date(send_at_ms);
+        }
         if let Some(plan) = plan {
             incoming.start_inspection(plan);
         }

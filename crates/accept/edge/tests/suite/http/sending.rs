@@ -159,3 +159,36 @@ async fn an_account_sends_on_behalf_of_a_foreign_author() {
     assert_eq!(world.store.messages().len(), 1);
     assert!(last_content(&world).contains("\r\nX-Postroad-On-Behalf-Of: else.example\r\n"));
 }
+
+#[tokio::test]
+async fn scheduled_mail_is_dated_by_its_send_time_unless_it_has_a_date() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let seconds = util::clock::unix_seconds() + 86_400;
+    let date = message::time::format_rfc5322_date(seconds * 1000);
+    let time = events::text::format_time(seconds * 1000);
+    let with = |name: &str| {
+        let mut message = message_from("ann@client.example");
+        message[name] = time.clone().into();
+        message.to_string()
+    };
+    let sendgrid = json!({
+        "personalizations": [{"to": [{"email": "bob@else.example"}], "send_at": seconds}],
+        "from": {"email": "ann@client.example"},
+        "subject": "Hi",
+        "content": [{"type": "text/plain", "value": "Hello"}],
+    });
+    let raw = format!("X-Postroad-Send-At: {time}\nFrom: ann@client.example\nTo: b@else.example\n");
+    for (target, body, expected) in [
+        ("POST /v1/messages", with("send_at"), &*date),
+        ("POST /emails", with("scheduled_at"), &*date),
+        ("POST /v3/mail/send", sendgrid.to_string(), &*date),
+        ("POST /v1/messages/raw", format!("Date: own\n{raw}"), "own"),
+        ("POST /v1/messages/raw", raw, &*date),
+    ] {
+        let response = exchange(&world, &request(target, &bearer(1), &body)).await;
+        assert!(response.status < 300, "{response:?}");
+        let content = last_content(&world);
+        let dates = content.lines().filter_map(|it| it.strip_prefix("Date: "));
+        assert_eq!(dates.collect::<Vec<_>>(), [expected], "{target}");
+    }
+}
