@@ -3,6 +3,7 @@
 use message::Mailbox;
 use message::limits::MAILBOX_BYTES_MAX;
 use message::mime::WORD_BYTES_MAX;
+use message::recipients::name_hides_recipient;
 
 use crate::error::{ApiError, check_header_text};
 use crate::limits::{NAME_BYTES_MAX, RECIPIENTS_MAX};
@@ -15,6 +16,8 @@ pub struct Address {
     pub mailbox: Mailbox,
     /// The field of the request that it came from.
     pub field: String,
+    /// The display name has another address without quotes, so the text may mean two recipients.
+    pub(crate) hides_recipient: bool,
 }
 
 /// A display name. It has no control characters other than tabs.
@@ -51,6 +54,7 @@ impl Address {
                 },
                 mailbox,
                 field,
+                hides_recipient: false,
             }),
             Err(error) => Err(error.at(field)),
         }
@@ -79,6 +83,7 @@ impl Address {
             return Err(ApiError::invalid(message).at(field));
         }
         let mut address = Address::new(Some(&unquote(name)), email, field)?;
+        address.hides_recipient = name_hides_recipient(name, email.trim_ascii());
         if let DisplayName::Text(name) = &mut address.name
             && has_encoded_words(name)
         {

@@ -1,6 +1,8 @@
 //! A message with its envelope, ready for the edge's acceptance path.
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
+use std::fmt::Display;
 
 use bytes::Bytes;
 use memchr::memmem;
@@ -9,7 +11,10 @@ use message::header::{HeaderScanner, split_fields};
 use message::labels::Labels;
 use message::limits::HEADER_BYTES_MAX;
 use message::mime::address_spans;
-use message::{Domain, Mailbox};
+use message::recipients::{
+    ListEntry, RECIPIENT_FIELDS, RESENT_RECIPIENT_FIELDS, find_cut_off_field, parse_recipient_list,
+};
+use message::{AddressError, Domain, Mailbox};
 
 use crate::address::Address;
 use crate::error::{ApiError, ErrorKind};
@@ -81,7 +86,7 @@ impl Outgoing {
     ///
     /// # Errors
     /// Fails if the content is empty, or if neither the envelope nor the header has a sender and a
-    /// recipient.
+    /// recipient. Also fails if the recipients come from the header and one of them is unclear.
     pub fn from_raw(content: Bytes, envelope: RawEnvelope) -> Result<Outgoing, ApiError> {
         Outgoing::from_raw_with_default_domain(content, envelope, &|_| None)
     }
@@ -104,7 +109,7 @@ impl Outgoing {
             let too_large = |error| ApiError::new(ErrorKind::TooLarge, error).at(field);
             scanner.push(&content).map_err(too_large)?;
         }
-        let header = &content[..scanner.finish().size];
+        let (header, body) = content.split_at(scanner.finish().size);
         let addresses = |name| header_addresses(header, name).map_err(|error| error.at(field));
         let (return_path, return_path_field) = match envelope.return_path {
             Some(address) => (address.mailbox, address.field),
@@ -117,22 +122,15 @@ impl Outgoing {
                 (author, field.to_owned())
             }
         };
-        let given = envelope.recipients.into_iter();
-        let mut recipients: Vec<Recipient> = given.map(Recipient::from).collect();
+        let mut recipients = to_recipients(envelope.recipients)?;
         if recipients.is_empty() {
-            for name in ["To", "Cc", "Bcc"] {
-                let domain = || default_domain(Some(&return_path));
-                let completed = completed_addresses(header, name, domain);
-                recipients.extend(
-                    addresses(name)?
-                        .into_iter()
-                        .chain(completed)
-                        .map(|mailbox| Recipient {
-                            mailbox,
-                            field: field.to_owned(),
-                        }),
-                );
-            }
+            check_recipient_fields(header, body).map_err(|error| error.at(field))?;
+            let found = header_recipients(header, || default_domain(Some(&return_path)));
+            let found = found.map_err(|error| error.at(field))?;
+            recipients.extend(found.into_iter().map(|mailbox| Recipient {
+                mailbox,
+                field: field.to_owned(),
+            }));
         }
         Ok(Outgoing {
             return_path,
@@ -151,13 +149,22 @@ impl Outgoing {
     }
 }
 
-impl From<Address> for Recipient {
-    fn from(address: Address) -> Recipient {
-        Recipient {
+/// Converts the addresses that a request gives as its recipients.
+pub(crate) fn to_recipients(
+    addresses: impl IntoIterator<Item = Address>,
+) -> Result<Vec<Recipient>, ApiError> {
+    let convert = |address: Address| {
+        if address.hides_recipient {
+            let message = "the text has several addresses; give each as an element of a list, or \
+                 put the display name in quotes";
+            return Err(ApiError::invalid(message).at(address.field));
+        }
+        Ok(Recipient {
             mailbox: address.mailbox,
             field: address.field,
-        }
-    }
+        })
+    };
+    addresses.into_iter().map(convert).collect()
 }
 
 /// Removes repeated recipients and checks their number.
@@ -175,6 +182,71 @@ pub(crate) fn distinct_recipients(mut all: Vec<Recipient>) -> Result<Vec<Recipie
             "the message has more than {RECIPIENTS_MAX} recipients; split it"
         ))),
     }
+}
+
+/// Fails if the message names recipients elsewhere than in the To, Cc and Bcc of its header.
+fn check_recipient_fields(header: &[u8], body: &[u8]) -> Result<(), ApiError> {
+    let is_present = |name: &&str| split_fields(header).any(|it| it.has_name(name.as_bytes()));
+    if let Some(name) = RESENT_RECIPIENT_FIELDS.into_iter().find(is_present) {
+        return Err(ApiError::invalid(format!(
+            "the message has a {name} header, so its recipients are unclear; give them in the \
+             request"
+        )));
+    }
+    let has_ended = header.ends_with(b"\n\n") || header.ends_with(b"\n\r\n");
+    match find_cut_off_field(body).filter(|_| !has_ended) {
+        Some(name) => Err(ApiError::invalid(format!(
+            "a line before the {name} header is not a header field; correct that line, or end the \
+             header with a blank line"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the recipients in To, Cc and Bcc.
+fn header_recipients(
+    header: &[u8],
+    default_domain: impl FnOnce() -> Option<Domain>,
+) -> Result<Vec<Mailbox>, ApiError> {
+    let default_domain = LazyCell::new(default_domain);
+    let parse = |text: &str| match Mailbox::parse(text, true) {
+        // The bytes were not UTF-8.
+        _ if text.contains(char::REPLACEMENT_CHARACTER) => Err(AddressError::BadLocalPart),
+        Err(AddressError::NoDomain) => match &*default_domain {
+            Some(domain) => Mailbox::parse(&format!("{text}@{domain}"), false),
+            None => Err(AddressError::NoDomain),
+        },
+        parsed => parsed,
+    };
+    let mut found = Vec::new();
+    for name in RECIPIENT_FIELDS {
+        let invalid = |text: &str, reason: &dyn Display| {
+            ApiError::invalid(format!(
+                "the {name} header has the invalid recipient `{text:.100}`: {reason}; write each \
+                 as \"Name\" <user@domain>, with commas between them"
+            ))
+        };
+        for field in split_fields(header).filter(|field| field.has_name(name.as_bytes())) {
+            let entries = parse_recipient_list(field.value);
+            let has_address = entries.iter().any(|it| matches!(it, ListEntry::Address(_)));
+            for entry in entries {
+                match entry {
+                    // Beside addresses, this is a person's name rather than a login.
+                    ListEntry::Word(text) if has_address && text.contains(char::is_uppercase) => {
+                        return Err(invalid(&text, &AddressError::NoDomain));
+                    }
+                    ListEntry::Address(text) | ListEntry::Word(text) => {
+                        found.push(parse(&text).map_err(|error| invalid(&text, &error))?);
+                    }
+                    ListEntry::NamePart(_) => {}
+                    ListEntry::Unclear(text) => {
+                        return Err(invalid(&text, &"it is not exactly one address"));
+                    }
+                }
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// Returns the addresses in all fields with the given name.
@@ -256,6 +328,44 @@ mod tests {
             Outgoing::from_raw_with_default_domain(text.into(), RawEnvelope::default(), &domain);
         let all = ["Root@shop.example", "ann@shop.example", "j@x.example"];
         assert_eq!(recipients(&outgoing.unwrap()), all);
+    }
+
+    #[test]
+    fn no_recipient_in_the_header_is_guessed_or_left_out() {
+        let domain = |_: Option<&Mailbox>| Domain::parse("shop.example").ok();
+        for (fields, expected) in [
+            (&b"To: jo anne@x.example"[..], "`jo anne@x.example`"),
+            (b"Cc: jo@x.example@y.example", "the Cc header"),
+            (b"Bcc: jo@x.example, Anne Miller", "`Anne Miller`"),
+            (b"Cc: Anne, jo@x.example", "`Anne`"),
+            (b"Cc: j\xf6@x.example", "the Cc header"),
+            (b"Resent-To: jo@x.example", "Resent-To"),
+            (b"Subject: two\nlines\nBcc: jo@x.example", "before the Bcc"),
+        ] {
+            let text = [b"From: a@b\nTo: c@x.example\n", fields, b"\n\n"].concat();
+            let outgoing =
+                Outgoing::from_raw_with_default_domain(text.into(), Default::default(), &domain);
+            let error = outgoing.unwrap_err();
+            assert!(error.message.contains(expected), "{error}");
+        }
+        let error = from_raw(
+            "From: a@b\nTo: c@x.example, root\n\n",
+            RawEnvelope::default(),
+        );
+        assert!(error.unwrap_err().message.contains("`root`"));
+    }
+
+    #[test]
+    fn a_display_name_must_not_hide_a_recipient() {
+        for (text, is_accepted) in [
+            ("jo@x.example Anne <anne@x.example>", false),
+            ("12\" jo@x.example, Anne <anne@x.example>", false),
+            ("\"jo@x.example\" <anne@x.example>", true),
+            ("Anne@x.example <anne@x.example>", true),
+        ] {
+            let converted = to_recipients([Address::parse(text, "to").unwrap()]);
+            assert_eq!(converted.is_ok(), is_accepted, "{text}");
+        }
     }
 
     #[test]

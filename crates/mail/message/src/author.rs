@@ -72,7 +72,7 @@ fn collect_addresses(text: &str, found: &mut Vec<Option<Mailbox>>) {
 
 /// Returns whether `text` has an encoded word. RFC 2047 section 5 forbids them in addresses, and
 /// some clients would decode one and display a different address.
-fn has_encoded_word(text: &str) -> bool {
+pub(crate) fn has_encoded_word(text: &str) -> bool {
     let behind = text.split_once("=?").map(|(_, behind)| behind);
     behind.is_some_and(|behind| behind.contains("?="))
 }
@@ -162,7 +162,7 @@ fn mask_quoted_specials(quoted: &str, out: &mut String) {
 
 /// Returns the offset just after the delimiter that closes the start of `text`. Handles nested
 /// comments and backslash escapes.
-fn find_closing_delimiter(text: &str, opens: char, closes: char) -> Option<usize> {
+pub(crate) fn find_closing_delimiter(text: &str, opens: char, closes: char) -> Option<usize> {
     let (mut depth, mut quoted) = (0_usize, false);
     for (at, c) in text.char_indices() {
         if std::mem::take(&mut quoted) {

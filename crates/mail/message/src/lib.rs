@@ -26,6 +26,7 @@ pub mod mime;
 pub mod named;
 pub mod notify;
 mod reason;
+pub mod recipients;
 mod redact;
 mod relay_mark;
 mod reply;

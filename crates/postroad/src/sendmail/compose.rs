@@ -5,6 +5,9 @@ use std::io::BufRead;
 
 use message::header::{Field, field_name, split_fields};
 use message::mime::{FieldWriter, address_spans};
+use message::recipients::{
+    ListEntry, RECIPIENT_FIELDS, RESENT_RECIPIENT_FIELDS, find_cut_off_field, parse_recipient_list,
+};
 use message::submission::{
     DefaultHeaderFields, SubmissionHeaderFixer, is_field_signed, signed_field_count,
 };
@@ -24,9 +27,6 @@ const FULL_NAME_CHARS_MAX: usize = 200;
 const INVALID_ADDRESS_CHARS_MAX: usize = 100;
 
 const ADDRESS_FIELDS: [&str; 5] = ["From", "Sender", "Reply-To", "To", "Cc"];
-const RECIPIENT_FIELDS: [&str; 3] = ["To", "Cc", "Bcc"];
-/// These replace [`RECIPIENT_FIELDS`] in a message that is sent again (RFC 5322 section 3.6.6).
-const RESENT_RECIPIENT_FIELDS: [&str; 3] = ["Resent-To", "Resent-Cc", "Resent-Bcc"];
 const HIDDEN_FIELDS: [&str; 2] = ["Bcc", "Resent-Bcc"];
 
 /// Reads a message and returns it with CRLF line endings. Unless `ignores_dot` is set, a line with
@@ -98,6 +98,12 @@ impl<'a> InputMessage<'a> {
         let fields = self.fields();
         let lists = fields.filter(move |field| has_any_name(field, &names));
         lists.map(|field| field.value)
+    }
+
+    /// Returns the name of a recipient field that is in the body because a line before it is broken.
+    fn cut_off_field(&self) -> Option<&'static str> {
+        let has_ended = self.header == b"\r\n" || self.header.ends_with(b"\n\r\n");
+        find_cut_off_field(self.body).filter(|_| !has_ended)
     }
 
     /// Returns the message without blind copies, and with From and Date. The relay would add both,
@@ -175,20 +181,29 @@ pub fn build_envelope(
     let sender = match options.sender.as_deref().map(str::trim) {
         None => user.login.clone(),
         Some("" | "<>") => String::new(),
-        Some(text) => match &split_addresses(text.as_bytes())[..] {
-            [only] => parse_address(only, host)?,
-            _ => return Err(SendmailError::NotOneSender),
-        },
+        Some(text) => parse_sender(text, host)?,
     };
-    let mut lists: Vec<&[u8]> = options.recipients.iter().map(String::as_bytes).collect();
+    let arguments = options.recipients.iter();
+    let mut entries: Vec<ListEntry> = arguments.flat_map(|it| parse_argument(it)).collect();
     if options.reads_recipients {
-        lists.extend(message.recipient_lists());
+        entries.extend(message.recipient_lists().flat_map(parse_recipient_list));
+        if let Some(name) = message.cut_off_field() {
+            eprintln!(
+                "sendmail: warning: not sending to the addresses in the {name} line, because a \
+                 line before it is not a header field; correct that line"
+            );
+            // Programs seldom show the warning, so this fails like an invalid address.
+            entries.push(ListEntry::Unclear(format!(
+                "{name} line after a broken header"
+            )));
+        }
     }
-    let texts: Vec<Vec<u8>> = lists.into_iter().flat_map(split_addresses).collect();
-    let keeps_invalid = is_spooled && texts.iter().any(|text| parse_address(text, host).is_ok());
+    let entries = entries.into_iter();
+    let parsed: Vec<_> = entries.filter_map(|it| parse_entry(it, host)).collect();
+    let keeps_invalid = is_spooled && parsed.iter().any(Result::is_ok);
     let (mut recipients, mut seen) = (Vec::new(), HashSet::new());
-    for text in texts {
-        let address = match parse_address(&text, host) {
+    for address in parsed {
+        let address = match address {
             Err(SendmailError::InvalidAddress(text, error)) if keeps_invalid => {
                 let text: String = text.chars().take(INVALID_ADDRESS_CHARS_MAX).collect();
                 eprintln!(
@@ -221,37 +236,55 @@ pub fn build_envelope(
     })
 }
 
-/// Returns the addresses of a list. In a list without names, spaces also separate addresses, as in
-/// `sendmail "$RECIPIENTS"`.
-fn split_addresses(list: &[u8]) -> Vec<Vec<u8>> {
-    if list.iter().any(|byte| b"<(\":".contains(byte)) {
-        let list = add_missing_commas(list);
-        let spans = address_spans(&list);
-        spans.map(|span| list[span.range].to_vec()).collect()
-    } else {
-        let words = list.split(|byte| byte.is_ascii_whitespace() || b",;".contains(byte));
-        let words = words.filter(|word| !word.is_empty());
-        words.map(<[u8]>::to_vec).collect()
+fn parse_sender(text: &str, host: &OwnHost) -> Result<String, SendmailError> {
+    // There is one sender, so whatever precedes its brackets is a name.
+    if let [only] = &address_spans(text.as_bytes()).collect::<Vec<_>>()[..]
+        && only.is_bracketed
+        && text.matches('<').count() == 1
+    {
+        return parse_address(&text.as_bytes()[only.range.clone()], host);
+    }
+    match &parse_recipient_list(text.as_bytes())[..] {
+        [ListEntry::Address(only) | ListEntry::Word(only)] => parse_address(only.as_bytes(), host),
+        _ => Err(SendmailError::NotOneSender),
     }
 }
 
-/// Separates the addresses in `<a> <b>` and `a@x b@y`, which would count as one entry. A needless
-/// comma is harmless, also in a quoted name or a comment.
-fn add_missing_commas(list: &[u8]) -> Vec<u8> {
-    let (mut separated, mut last) = (Vec::new(), &b""[..]);
-    for word in list.split_inclusive(u8::is_ascii_whitespace) {
-        let text = word.trim_ascii_end();
-        if !text.is_empty() {
-            // In `a@x <b@y>`, the first word is a display name.
-            let are_bare = last.contains(&b'@') && text.contains(&b'@') && text[0] != b'<';
-            if are_bare || last.ends_with(b">") {
-                separated.push(b',');
-            }
-            last = text;
+/// Splits an argument. Spaces also separate login names, as in `sendmail "$USERS"`. Between a word
+/// and an address they do not, because `jo anne@x.example` may be one mistyped address.
+fn parse_argument(argument: &str) -> Vec<ListEntry> {
+    let is_in_login = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
+    let split = |entry| match entry {
+        ListEntry::Unclear(text) if text.chars().all(|c| is_in_login(c) || c.is_whitespace()) => {
+            let words = text.split_whitespace();
+            words.map(|word| ListEntry::Word(word.into())).collect()
         }
-        separated.extend_from_slice(word);
+        other => vec![other],
+    };
+    // A script may pass a file with one recipient on each line.
+    let entries = parse_recipient_list(argument.replace(['\r', '\n'], " ").as_bytes());
+    entries.into_iter().flat_map(split).collect()
+}
+
+/// Returns `None` if the entry is not a recipient.
+fn parse_entry(entry: ListEntry, host: &OwnHost) -> Option<Result<String, SendmailError>> {
+    match entry {
+        ListEntry::Address(text) | ListEntry::Word(text) => {
+            Some(parse_address(text.as_bytes(), host))
+        }
+        ListEntry::NamePart(text) => {
+            eprintln!(
+                "sendmail: warning: reading `{text}` as part of the next recipient's name; put the \
+                 name in quotes, or an address in angle brackets"
+            );
+            None
+        }
+        ListEntry::Unclear(text) => {
+            let error = check_address(&text).err();
+            let error = error.unwrap_or(AddressError::BadLocalPart);
+            Some(Err(SendmailError::InvalidAddress(text, error)))
+        }
     }
-    separated
 }
 
 fn parse_address(text: &[u8], host: &OwnHost) -> Result<String, SendmailError> {
@@ -374,7 +407,7 @@ mod tests {
         let header = "To: \"Lee, B\" <b@x.example>,\n root (Admin)\nCC: c\nBcc: d, c\n\nTo: body\n";
         let resent = format!("Resent-To: e\nResent-Bcc: f\n{header}");
         for (arguments, input, expected) in [
-            (&["a, b c@x.example"][..], header, "ann > a b c@x.example"),
+            (&["a b, c@x.example"][..], header, "ann > a b c@x.example"),
             (&["-t", "a"], header, "ann > a b@x.example root c d"),
             (&["-t", "-f", "<>"], &resent, " > e f"),
             (&["-f", "B <b@x.example>", "a"], "", "b@x.example > a"),
@@ -394,6 +427,32 @@ mod tests {
             let found = envelope(&["-t"], &format!("To: {list}\n")).unwrap();
             assert_eq!(found, format!("ann > {expected}"), "{list}");
         }
+    }
+
+    #[test]
+    fn an_unclear_recipient_is_invalid_rather_than_guessed_or_skipped() {
+        for text in [
+            "jo anne@x.example",
+            "Jo Miller",
+            "\"Jo Miller\"",
+            "jo@x.example Anne <anne@x.example>",
+        ] {
+            let list = format!("B <b@x>, {text}");
+            let expected = format!("ann > b@x <{text}>");
+            assert_eq!(envelope(&[&list], "").unwrap(), expected);
+            let header = format!("To: {list}\n");
+            assert_eq!(envelope(&["-t"], &header).unwrap(), expected);
+            assert_eq!(envelope(&[text], "").unwrap_err().exit_code(), 65);
+        }
+        let named = envelope(&["-t"], "To: Doe, John <j@x>\n");
+        assert_eq!(named.unwrap(), "ann > j@x");
+        let broken = InputMessage::new(b"To: a\r\nbroken\r\nCc: b\r\n\r\n");
+        assert_eq!(broken.cut_off_field(), Some("Cc"));
+        let cut_off = envelope(&["-t"], "To: a@x\nbroken\nCc: b@x\n\n");
+        assert_eq!(
+            cut_off.unwrap(),
+            "ann > a@x <Cc line after a broken header>"
+        );
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::error::{ApiError, ErrorKind, check_header_text};
 use crate::limits::{
     HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_MAX, SUBJECT_BYTES_MAX,
 };
-use crate::outgoing::{Outgoing, Recipient, distinct_recipients};
+use crate::outgoing::{Outgoing, distinct_recipients, to_recipients};
 
 /// Fields that come from other parts of the request, or that only mail servers write.
 const RESERVED_FIELDS: [&str; 11] = [
@@ -177,7 +177,7 @@ impl Draft {
         check_header_size(&header)?;
 
         let recipients = self.to.into_iter().chain(self.cc).chain(self.bcc);
-        let recipients = distinct_recipients(recipients.map(Recipient::from).collect())
+        let recipients = distinct_recipients(to_recipients(recipients)?)
             .map_err(|error| error.at(self.recipients_field))?;
         let from_field = self.from.field.clone();
         let return_path = self.return_path.or(self.sender).unwrap_or(self.from);
