@@ -2168,6 +2168,9 @@ pub struct ItemSummary {
     /// all labels in its response instead.
     #[prost(message, optional, tag = "22")]
     pub labels: ::core::option::Option<Labels>,
+    /// As in `ShowResponse`. Set only in a list.
+    #[prost(bool, tag = "23")]
+    pub other_tenants: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowRequest {
@@ -2200,6 +2203,10 @@ pub struct ShowResponse {
     /// Set whenever one of the two above is.
     #[prost(string, tag = "9")]
     pub submitter_tenant: ::prost::alloc::string::String,
+    /// The call is limited to the tenant that sent the message, and leaves out recipients that belong
+    /// to other tenants. Can be set without `found`. Older queue nodes do not set it.
+    #[prost(bool, tag = "10")]
+    pub other_tenants: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShownRecipient {
@@ -2740,6 +2747,9 @@ pub struct FindEventsRequest {
 pub struct FindEventsResponse {
     #[prost(message, repeated, tag = "1")]
     pub events: ::prost::alloc::vec::Vec<Event>,
+    /// As in `ShowResponse`. Set only if the filter names a message.
+    #[prost(bool, tag = "2")]
+    pub other_tenants: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadEventsRequest {

@@ -90,6 +90,8 @@ pub(crate) struct IncomingMessage {
     /// The envelope sender before it was rewritten. For submitted mail, this also names the tenant
     /// that may see that address.
     pub(crate) original_sender: Option<Box<(ReversePath, Option<Arc<str>>)>>,
+    /// The submitter's tenant, if some recipients belong to another.
+    pub(crate) submitter_tenant: Option<Arc<str>>,
     suppresses_dsns: bool,
     hold_reason: Option<Arc<str>>,
     client: ClientInfo,
@@ -190,6 +192,7 @@ impl QueueAppender {
         IncomingMessage {
             envelope,
             original_sender: None,
+            submitter_tenant: None,
             suppresses_dsns: false,
             hold_reason: None,
             client,
@@ -498,6 +501,9 @@ impl IncomingMessage {
             facts.original_sender = sender.mailbox().map_or_else(|| "<>".into(), String::from);
             let tenant = tenant.as_deref().filter(|tenant| **tenant != *facts.tenant);
             facts.submitter_tenant = tenant.unwrap_or_default().into();
+        }
+        if let Some(tenant) = &self.submitter_tenant {
+            facts.submitter_tenant = tenant.as_ref().into();
         }
         facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;
         facts.arrived_ms = self.arrived_ms;

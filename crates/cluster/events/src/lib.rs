@@ -36,5 +36,5 @@ pub use report::{
     ReportQuery, ReportTable,
 };
 pub use schema::SendOptionsJson;
-pub use timeline::{RecipientTrace, Timeline};
+pub use timeline::{OTHER_TENANTS_NOTE, RecipientTrace, Timeline};
 pub use wire::{decode_events, encode_events};

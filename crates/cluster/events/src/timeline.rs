@@ -13,6 +13,10 @@ use serde_json::{Value, json};
 use crate::text::{format_duration, format_event_detail, format_reply, format_time, non_empty_or};
 use crate::{Event, EventFilter, EventKind, EventLabels, SendOptionsJson, queued};
 
+/// Tells the sender of a message why [`Timeline::other_tenants`] is set.
+pub const OTHER_TENANTS_NOTE: &str = "recipients in another tenant's domain are not shown and \
+     still get the message; only that tenant or an administrator can stop it for them";
+
 /// The events and current queue state of one message, by recipient.
 pub struct Timeline {
     /// The queue ID.
@@ -31,6 +35,8 @@ pub struct Timeline {
     pub gaps: Vec<Event>,
     /// The message has more events than one search returns.
     pub truncated: bool,
+    /// The caller sent the message, and cannot see the recipients that belong to other tenants.
+    pub other_tenants: bool,
 }
 
 /// The status and events of a message for one recipient.
@@ -90,6 +96,7 @@ impl Timeline {
             now_ms: 0,
             gaps,
             truncated,
+            other_tenants: false,
         }
     }
 
@@ -101,6 +108,7 @@ impl Timeline {
         now_ms: u64,
     ) -> Timeline {
         self.now_ms = now_ms;
+        self.other_tenants |= response.other_tenants;
         let labels = EventLabels::from_wire(response.labels.as_ref());
         for recipient in &response.recipients {
             let Some(item) = response
@@ -166,6 +174,16 @@ impl Timeline {
         !self.is_empty() && self.recipients.values().all(is_known)
     }
 
+    /// Returns whether recipients or events may be missing. The queue forgets a recipient once it is
+    /// finished, so only a history that reaches back to the acceptance has them all.
+    pub fn is_partial(&self) -> bool {
+        let mut recipients = self.recipients.values();
+        self.other_tenants
+            || self.truncated
+            || !self.gaps.is_empty()
+            || !recipients.all(RecipientHistory::starts_with_accepted_event)
+    }
+
     /// Returns the message's overall outcome: "delivered", "failed", "dropped" or "unknown".
     pub fn overall_outcome(&self) -> &'static str {
         let ends = self
@@ -195,7 +213,8 @@ impl Timeline {
     /// Returns "queued" while a recipient is pending, and otherwise "finished".
     pub fn queued_or_finished(&self) -> &'static str {
         let waits = |it: &RecipientHistory| it.queued.is_some() && it.outcome_event().is_none();
-        if self.recipients.values().any(waits) {
+        // Without recipients of the caller's own, only the queue can have set `other_tenants`.
+        if self.recipients.values().any(waits) || (self.is_empty() && self.other_tenants) {
             "queued"
         } else {
             "finished"
@@ -233,6 +252,9 @@ impl Timeline {
             "recipients": recipients.collect::<Value>(),
             "gaps": list(&self.gaps), "truncated": self.truncated,
         });
+        if self.other_tenants {
+            all["other_tenants"] = true.into();
+        }
         SendOptionsJson::new(
             self.labels.as_deref(),
             self.send_at_ms,
@@ -426,6 +448,18 @@ mod tests {
             let timeline = Timeline::new(Ulid::nil(), kinds.map(sample_event).into(), 9);
             assert_eq!(timeline.to_json()["recipients"][0]["status"], status);
             assert_eq!(timeline.overall_outcome(), ending);
+        }
+    }
+
+    #[test]
+    fn a_timeline_without_the_acceptance_is_partial() {
+        use EventKind::*;
+        for (kinds, is_partial) in [
+            ([Accepted, Delivered], false),
+            ([Deferred, Delivered], true),
+        ] {
+            let timeline = Timeline::new(Ulid::nil(), kinds.map(sample_event).into(), 9);
+            assert_eq!(timeline.is_partial(), is_partial);
         }
     }
 

@@ -1,5 +1,8 @@
 //! `postroad queue summary|list|show|hold|release|retry|drop`.
 
+use std::collections::HashSet;
+
+use events::OTHER_TENANTS_NOTE;
 use proto::ulid_bytes;
 use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
 use rpc::QueueClient;
@@ -85,9 +88,14 @@ async fn list_items(settings: settings::List) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let (mut items, more) = find_items(&client, &settings.filter, settings.limit).await?;
     item::copy_rate_limits_to_untried_items(&mut items);
+    let other_tenants = has_other_tenants(&client, &settings.filter, &items).await?;
     if settings.output == Output::Json {
         let items: Vec<Value> = items.iter().map(item::to_json).collect();
-        print_json(&json!({ "items": items, "more": more }));
+        let mut all = json!({ "items": items, "more": more });
+        if other_tenants {
+            all["other_tenants"] = true.into();
+        }
+        print_json(&all);
         return Ok(());
     }
     if items.is_empty() {
@@ -97,7 +105,33 @@ async fn list_items(settings: settings::List) -> Result<(), Failure> {
     if more {
         println!("more items match; increase --limit to show them");
     }
+    if other_tenants {
+        println!("note: {OTHER_TENANTS_NOTE}");
+    }
     Ok(())
+}
+
+/// Returns whether the caller is a tenant that sent one of the selected messages to another tenant,
+/// whose part it can neither list nor change. `items` are the ones that `filter` found.
+async fn has_other_tenants(
+    client: &QueueClient,
+    filter: &Filter,
+    items: &[ItemSummary],
+) -> Result<bool, Failure> {
+    if items.iter().any(|item| item.other_tenants) {
+        return Ok(true);
+    }
+    let listed = items.iter().filter_map(|item| item.item.as_ref());
+    let listed: HashSet<_> = listed.map(|item| proto::ulid(&item.message)).collect();
+    let admin = client.admin_client();
+    for named in &filter.messages {
+        if !listed.contains(&Some(named.message))
+            && admin.message_details(named.message).await?.other_tenants
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Converts the filter flags into the queue's filter, optionally limited to the message `named`.

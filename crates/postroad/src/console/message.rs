@@ -42,29 +42,26 @@ async fn fetch_message_trace(
         ..EventFilter::default()
     };
     let (admin, history) = (console.client.admin_client(), console.client.history());
-    let events = page::with_read_timeout(history.find_events(&filter, HISTORY_EVENTS_MAX));
-    let (shown, events, failure) = match join(
+    let events = page::with_read_timeout(history.find_timeline(message, &filter));
+    let (shown, timeline, failure) = match join(
         page::with_read_timeout(admin.message_details(message)),
         events,
     )
     .await
     {
-        (Ok(shown), Ok(events)) => (shown, events, None),
-        (Ok(shown), Err(failure)) => (shown, Vec::new(), Some(failure)),
+        (Ok(shown), Ok(timeline)) => (shown, timeline, None),
+        (Ok(shown), Err(failure)) => {
+            let empty = Timeline::new(message, Vec::new(), HISTORY_EVENTS_MAX);
+            (shown, empty, Some(failure))
+        }
         // If the queue did not respond, use the history only if it is complete. Otherwise a
         // recipient that is still queued would be shown as gone.
-        (Err(failure), Ok(events))
-            if Timeline::new(message, events.clone(), HISTORY_EVENTS_MAX).is_complete() =>
-        {
-            (ShowResponse::default(), events, Some(failure))
+        (Err(failure), Ok(timeline)) if timeline.is_complete() => {
+            (ShowResponse::default(), timeline, Some(failure))
         }
         (Err(failure), _) => return Err(failure),
     };
-    let timeline = Timeline::new(message, events, HISTORY_EVENTS_MAX).with_queue_state(
-        &shown,
-        &filter,
-        unix_ms(),
-    );
+    let timeline = timeline.with_queue_state(&shown, &filter, unix_ms());
     Ok(MessageTrace {
         queue_state: shown,
         timeline,
@@ -105,7 +102,10 @@ pub(super) async fn show_message(
             return page::page_response_with_head(&console, layout, outcome, Err(failure));
         }
     };
-    if trace.timeline.is_empty() && trace.queue_state.finished.is_empty() && trace.failure.is_none()
+    if trace.timeline.is_empty()
+        && !trace.timeline.other_tenants
+        && trace.queue_state.finished.is_empty()
+        && trace.failure.is_none()
     {
         let layout = layout.status(StatusCode::NOT_FOUND);
         return page::page_response_with_head(
@@ -257,6 +257,9 @@ fn render_timeline(trace: &MessageTrace, now: u64) -> Markup {
             (page::error_notice(failure))
         } @else if traces.is_empty() {
             (web::empty("No events recorded.", html! { "The message history has no events for this message." }))
+        }
+        @if trace.timeline.other_tenants {
+            (web::notice(StatusTone::Warn, html! { (capitalized(events::OTHER_TENANTS_NOTE)) "." }))
         }
         @for gap in &trace.timeline.gaps {
             (web::notice(StatusTone::Warn, html! { (capitalized(&format_event_detail(gap))) }))

@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use rpc::{Role, pki};
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
 
@@ -246,4 +247,72 @@ fn check_suppressions(relay: &ApiRelay) {
     }
     assert_eq!(relay.call("shop", &format!("DELETE {path}"), "", "").0, 204);
     assert_eq!(relay.get("shop", path).0, 404);
+}
+
+#[test]
+fn a_sender_is_told_that_it_cannot_see_or_cancel_the_part_of_another_tenant() {
+    // The server never greets, so mail to it stays in the queue.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = silent.local_addr().unwrap().port();
+    let sink = MockSmtpServer::start();
+    let relay = ApiRelay::new(sink.port, port);
+    let inbound = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
+         metadata: {{name: in, namespace: blog}}\nspec: {{domain: in.blog.example, inbound: \
+         {{archive: vault@in.blog.example, targets: [{{host: 127.0.0.1, port: {port}}}]}}}}\n"
+    );
+    relay.env.write_resource_file("blog", &inbound);
+    let _up = relay.start();
+    let is_partial = |body: &Value| {
+        assert!(!body.to_string().contains("vault"), "{body}");
+        body["other_tenants"] == true && body["incomplete"] == true
+    };
+    let cancel = |path: &str| relay.call("shop", &format!("DELETE {path}"), "", "");
+
+    let both = relay.queue("1", json!({"to": ["a@slow.example", "b@in.blog.example"]}));
+    assert!(is_partial(&relay.get("shop", &both).1));
+    let (status, received) = relay.get("blog", &both);
+    assert_eq!((status, received.get("other_tenants")), (200, None));
+    let (status, body) = cancel(&both);
+    assert!(status == 200 && is_partial(&body), "{body}");
+
+    // The sender's part is finished, so the history alone answers.
+    let half = relay.queue("2", json!({"to": ["a@example.com", "b@in.blog.example"]}));
+    relay.wait_for_statuses(&half, &["delivered"]);
+    assert!(is_partial(&relay.get("shop", &half).1));
+
+    let foreign = relay.queue("3", json!({"to": "b@in.blog.example"}));
+    let (_, body) = relay.get("shop", &foreign);
+    assert!(is_partial(&body) && body["state"] == "queued", "{body}");
+    for path in [&half, &foreign] {
+        let (status, body) = cancel(path);
+        let explains = body.to_string().contains("another tenant");
+        assert!(status == 409 && explains, "{body}");
+    }
+
+    let own = relay.queue("4", json!({"to": "a@slow.example"}));
+    assert_eq!(relay.get("shop", &own).1.get("other_tenants"), None);
+
+    let (ca, certificate) = (
+        relay.env.data_dir().join("pki/ca"),
+        relay.env.dir.path().join("shop"),
+    );
+    pki::issue_node_certificate(&ca, Role::Tenant, "shop", &certificate).unwrap();
+    let waiting = relay.queue("5", json!({"to": ["a@slow.example", "b@in.blog.example"]}));
+    for path in [&waiting, &half, &foreign, &own] {
+        let id = path.rsplit('/').next().unwrap();
+        for words in ["trace", "queue show", "queue list", "queue drop --yes"] {
+            let arguments = Vec::from_iter(words.split(' ').chain([id, "--pki"]));
+            let mut command = relay.env.postroad_command(&arguments);
+            let output = command.arg(&certificate).output().unwrap();
+            assert!(output.status.success(), "{words}: {output:?}");
+            let text = String::from_utf8(output.stdout).unwrap();
+            assert_eq!(
+                text.contains("another tenant"),
+                path != &own,
+                "{words}: {text}"
+            );
+            assert!(!text.contains("in.blog.example"), "{words}: {text}");
+        }
+    }
 }

@@ -48,8 +48,13 @@ pub struct MessageStatus<'a> {
     metadata: BTreeMap<&'a str, &'a str>,
     /// The status of each recipient.
     recipients: Vec<RecipientStatus<'a>>,
-    /// Whether events may be missing, because there are too many or the history has a gap.
+    /// Whether recipients or events may be missing: see `other_tenants`, or there are too many
+    /// events, or the history lacks some.
     incomplete: bool,
+    /// Present if the message also has recipients in another tenant's domain. They are not listed,
+    /// and do not count for `state`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    other_tenants: bool,
 }
 
 /// What has happened to a message for one recipient.
@@ -85,9 +90,9 @@ fn events_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 impl<'a> MessageStatus<'a> {
-    /// Returns the status, or `None` if the timeline has no recipient.
+    /// Returns the status, or `None` if the timeline shows no sign of the message.
     pub fn new(id: Ulid, timeline: &'a Timeline) -> Option<MessageStatus<'a>> {
-        if timeline.is_empty() {
+        if timeline.is_empty() && !timeline.other_tenants {
             return None;
         }
         let labels = timeline.labels.as_deref();
@@ -106,7 +111,8 @@ impl<'a> MessageStatus<'a> {
             tags: labels.into_iter().flat_map(EventLabels::tags).collect(),
             metadata: labels.into_iter().flat_map(EventLabels::metadata).collect(),
             recipients: recipients.collect(),
-            incomplete: timeline.truncated || !timeline.gaps.is_empty(),
+            incomplete: timeline.is_partial(),
+            other_tenants: timeline.other_tenants,
         })
     }
 
@@ -125,6 +131,14 @@ pub struct Cancellation {
     pub id: Ulid,
     /// The outcome for each recipient.
     pub recipients: Vec<RecipientOutcome>,
+    /// Present if recipients may be missing from the list: see `other_tenants`, or the history
+    /// lacks some that had already left the queue.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
+    /// Present if the message also has recipients in another tenant's domain. They are not listed,
+    /// and still get the message.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub other_tenants: bool,
 }
 
 /// What cancelling a message achieved for one recipient.

@@ -222,6 +222,7 @@ impl MailClient {
             count_message("envelope");
             return MessageOutcome::Refused(MessageRefusal::new(reply, RefusedPart::Message));
         }
+        self.name_submitter(transaction, &mut incoming);
         // The timer starts here, because DNS lookups and milters have their own metrics.
         let began = Instant::now();
         let admissions = transaction.recipients.admissions();

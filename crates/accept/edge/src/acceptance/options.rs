@@ -168,6 +168,26 @@ impl MailClient {
         })))
     }
 
+    /// Stores the submitter's tenant with a message that has recipients of other tenants, so that the
+    /// queue can tell the submitter that it sees only a part.
+    pub(super) fn name_submitter(
+        &self,
+        transaction: &MailTransaction,
+        incoming: &mut IncomingMessage,
+    ) {
+        // The same stored name decides who sees the labels, so their owner comes first.
+        let owner = incoming.options.as_ref().map(|options| &options.tenant);
+        let Some(tenant) = owner.or(transaction.submitter.as_ref().map(|it| &it.tenant)) else {
+            return;
+        };
+        let (mut recipients, queue) = (transaction.recipients.iter(), &self.node.appender.queue);
+        if recipients.any(|it| it.admission.tenant != *tenant)
+            && queue.current_topology().state_machine() >= proto::version::SEND_OPTIONS
+        {
+            incoming.submitter_tenant = Some(tenant.clone());
+        }
+    }
+
     /// Returns the account or tenant that lets this client send from `sender_domain`.
     fn find_submitter<'a>(
         &'a self,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::native::{self, Cancellation, MessageStatus, RecipientOutcome};
 use api::{ApiError, ErrorKind};
 use bytes::Bytes;
-use events::{Event, EventFilter, RecipientTrace, Timeline};
+use events::{Event, EventFilter, OTHER_TENANTS_NOTE, RecipientTrace, Timeline};
 use http::{Response, Uri};
 use message::Ulid;
 use proto::v1::{ActResponse, AdminAction, ItemRef};
@@ -40,14 +40,23 @@ pub(super) async fn cancel(
     uri: &Uri,
 ) -> Result<Response<Bytes>, ApiError> {
     let id = native::message_id(uri)?;
-    let before = find(queue, id).await?;
-    let before = before.recipient_traces();
+    let timeline = find(queue, id).await?;
+    let before = timeline.recipient_traces();
     let pending = before.iter().filter(|it| is_pending(it.status));
     let numbers: BTreeSet<u32> = pending.map(|it| it.item).collect();
     if numbers.is_empty() {
         let statuses: BTreeSet<&str> = before.iter().map(|it| it.status).collect();
         let statuses = Vec::from_iter(statuses).join(", ");
-        let text = format!("message {id} has already left the queue ({statuses})");
+        let text = if before.is_empty() {
+            format!("message {id} has no recipient of this tenant; {OTHER_TENANTS_NOTE}")
+        } else if timeline.other_tenants {
+            format!(
+                "message {id} has already left this tenant's queue ({statuses}); \
+                 {OTHER_TENANTS_NOTE}"
+            )
+        } else {
+            format!("message {id} has already left the queue ({statuses})")
+        };
         return Err(ApiError::new(ErrorKind::NotCancellable, text));
     }
     let item = |number| ItemRef {
@@ -68,8 +77,13 @@ pub(super) async fn cancel(
             status: cancellation_status(recipient, now.copied(), &dropped),
         }
     };
-    let recipients = before.iter().map(outcome).collect();
-    Ok(Cancellation { id, recipients }.respond())
+    let cancellation = Cancellation {
+        id,
+        recipients: before.iter().map(outcome).collect(),
+        incomplete: timeline.is_partial(),
+        other_tenants: timeline.other_tenants,
+    };
+    Ok(cancellation.respond())
 }
 
 fn is_pending(status: &str) -> bool {
@@ -127,7 +141,7 @@ async fn statuses_after_drop(
     statuses
 }
 
-/// Returns the tenant's part of a message, which has at least one recipient.
+/// Returns the tenant's part of a message. It has no recipient only if all belong to other tenants.
 async fn find(queue: &TenantQueue<'_>, id: Ulid) -> Result<Timeline, ApiError> {
     let mut found = trace(queue, id).await;
     let age = Duration::from_millis(unix_ms().abs_diff(id.timestamp_ms()));
@@ -136,7 +150,7 @@ async fn find(queue: &TenantQueue<'_>, id: Ulid) -> Result<Timeline, ApiError> {
         found = trace(queue, id).await;
     }
     match found {
-        Ok(timeline) if timeline.is_empty() => Err(not_found(id)),
+        Ok(timeline) if timeline.is_empty() && !timeline.other_tenants => Err(not_found(id)),
         Ok(timeline) => Ok(timeline),
         Err(CallError::Declined { text }) => {
             let text = format!("message {id} is not in the queue, and {text}");
@@ -155,7 +169,10 @@ async fn trace(queue: &TenantQueue<'_>, id: Ulid) -> Result<Timeline, CallError>
 }
 
 fn not_found(id: Ulid) -> ApiError {
-    let text = format!("message {id} is in neither the queue nor the history of this tenant");
+    let text = format!(
+        "message {id} is in neither the queue nor the history of this tenant; mail to another \
+         tenant's domain is in that tenant's history"
+    );
     ApiError::new(ErrorKind::NotFound, text)
 }
 

@@ -1,6 +1,6 @@
 //! Formats the timeline of one message for a terminal.
 
-use events::{Event, EventDetail, EventLabels, Timeline};
+use events::{Event, EventDetail, EventLabels, OTHER_TENANTS_NOTE, Timeline};
 use rpc::client::HISTORY_EVENTS_MAX;
 
 use super::text::{format_duration, format_event_detail, format_time, non_empty_or};
@@ -83,6 +83,9 @@ pub fn format_recipients(timeline: &Timeline) -> String {
                     .flat_map(|line| ["  ", line, "\n"]),
             );
         }
+    }
+    if timeline.other_tenants {
+        text += &format!("\nnote: {OTHER_TENANTS_NOTE}\n");
     }
     if timeline.truncated {
         text += &format!(

@@ -77,7 +77,9 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
         .buffered(CONCURRENT_TIMELINE_FETCHES)
         .try_collect()
         .await?;
-    let (empty, timelines): (Vec<_>, Vec<_>) = timelines.into_iter().partition(Timeline::is_empty);
+    let (empty, timelines): (Vec<_>, Vec<_>) = timelines
+        .into_iter()
+        .partition(|it| it.is_empty() && !it.other_tenants);
     gaps.extend(empty.into_iter().flat_map(|timeline| timeline.gaps));
 
     if settings.output == Output::Json {

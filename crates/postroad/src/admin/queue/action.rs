@@ -3,10 +3,11 @@
 
 use std::io::{BufRead, IsTerminal, Write};
 
+use events::OTHER_TENANTS_NOTE;
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
 use serde_json::json;
 
-use super::{find_items, pending_action};
+use super::{find_items, has_other_tenants, pending_action};
 use crate::admin::progress::ProgressLine;
 use crate::admin::table::{format_size, sanitize_for_terminal};
 use crate::admin::{admin_user_name, connect, print_json};
@@ -82,6 +83,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
             "more than {ACT_ITEMS_MAX} items match; use a narrower filter"
         )));
     }
+    let other_tenants = has_other_tenants(&client, &settings.filter, &items).await?;
     // A drop is irreversible, so confirm even a single item.
     let confirm_threshold = if action == AdminAction::Drop { 1 } else { 2 };
     if items.len() >= confirm_threshold && !settings.yes {
@@ -113,9 +115,17 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
             if answer.scheduled > 0 {
                 counts["scheduled"] = answer.scheduled.into();
             }
+            if other_tenants {
+                counts["other_tenants"] = true.into();
+            }
             print_json(&counts)
         }
-        Output::Table => print!("{}", format_result(&words, &answer)),
+        Output::Table => {
+            print!("{}", format_result(&words, &answer));
+            if other_tenants {
+                println!("note: {OTHER_TENANTS_NOTE}");
+            }
+        }
     }
     Ok(())
 }

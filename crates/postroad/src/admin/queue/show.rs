@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use events::{EventFilter, EventLabels, SendOptionsJson, Timeline};
+use events::{EventFilter, EventLabels, OTHER_TENANTS_NOTE, SendOptionsJson, Timeline};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
-use rpc::client::HISTORY_EVENTS_MAX;
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 use util::clock::unix_ms;
@@ -34,7 +33,9 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
     }
     let mut response = client.admin_client().message_details(message).await?;
     let timeline = fetch_timeline(&client, message, &response).await;
-    if !response.found && response.finished.is_empty() {
+    response.other_tenants |= timeline.as_ref().is_some_and(|it| it.other_tenants);
+    let is_only_for_others = response.other_tenants && timeline.is_none();
+    if !response.found && response.finished.is_empty() && !is_only_for_others {
         let Some(timeline) = &timeline else {
             return Err(Failure::Failed(format!(
                 "message {message} not found; after a message leaves the queue, it can be found \
@@ -48,14 +49,18 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
         Output::Json => {
             let mut json = message_json(message, &response);
             json["timeline"] = timeline.as_ref().map_or(Value::Null, Timeline::to_json);
+            if response.other_tenants {
+                json["other_tenants"] = true.into();
+            }
             print_json(&json);
         }
         Output::Table => {
             print_message(message, &response);
-            print!(
-                "{}",
-                timeline.as_ref().map(format_recipients).unwrap_or_default()
-            );
+            match &timeline {
+                Some(timeline) => print!("{}", format_recipients(timeline)),
+                None if response.other_tenants => println!("\nnote: {OTHER_TENANTS_NOTE}"),
+                None => {}
+            }
         }
     }
     Ok(())
@@ -71,13 +76,13 @@ async fn fetch_timeline(
         ..EventFilter::default()
     };
     let history = client.history();
-    let events = match tokio::time::timeout(
+    let timeline = match tokio::time::timeout(
         HISTORY_QUERY_TIMEOUT,
-        history.find_events(&filter, HISTORY_EVENTS_MAX),
+        history.find_timeline(message, &filter),
     )
     .await
     {
-        Ok(Ok(events)) => events,
+        Ok(Ok(timeline)) => timeline,
         // The history is turned off or forbidden, or the nodes are too old to keep one.
         Ok(Err(CallError::Declined { .. } | CallError::Forbidden { .. })) => return None,
         _ => {
@@ -87,11 +92,7 @@ async fn fetch_timeline(
             return None;
         }
     };
-    let timeline = Timeline::new(message, events, HISTORY_EVENTS_MAX).with_queue_state(
-        response,
-        &filter,
-        unix_ms(),
-    );
+    let timeline = timeline.with_queue_state(response, &filter, unix_ms());
     (!timeline.is_empty()).then_some(timeline)
 }
 

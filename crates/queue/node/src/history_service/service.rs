@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use events::{
-    DomainPartition, Event, EventDetail, EventFilter, EventId, ReportDimension, ReportQuery,
+    DomainPartition, Event, EventDetail, EventFilter, EventId, EventKind, ReportDimension,
+    ReportQuery,
 };
 use proto::v1;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX};
@@ -104,6 +105,20 @@ fn filter_for_tenant(
     Ok(filter)
 }
 
+/// Returns whether `tenant` sent the message with these `Accepted` events, and some of its
+/// recipients belong to other tenants. Only the submitter's own recipients have a principal.
+fn was_sent_to_other_tenants(tenant: &str, events: &[Event]) -> bool {
+    let (mut is_sender, mut has_others) = (false, false);
+    for event in events {
+        if let EventDetail::AcceptanceDetails(acceptance) = &event.detail {
+            let is_own = *event.tenant == *tenant;
+            is_sender |= is_own && !acceptance.principal.is_empty();
+            has_others |= !is_own;
+        }
+    }
+    is_sender && has_others
+}
+
 #[tonic::async_trait]
 impl history_server::History for History {
     async fn find(
@@ -112,7 +127,7 @@ impl history_server::History for History {
     ) -> RpcResult<v1::FindEventsResponse> {
         let (request, tenant) = authorize_history_request(request)?;
         let (shards, limit) = (request.shards, request.limit as usize);
-        let filter = filter_for_tenant(request.filter, tenant)?;
+        let filter = filter_for_tenant(request.filter, tenant.clone())?;
         self.check_shards_available(&shards)?;
         if limit > HISTORY_EVENTS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -122,15 +137,30 @@ impl history_server::History for History {
         // Fetch one extra result per shard, because each shard may have one gap marker (before the
         // start of its history) that is filtered out.
         let wanted = limit + self.changes.len();
-        let mut found = self
+        let (mut found, other_tenants) = self
             .run_blocking_query(&self.searches, move |store| {
-                store.find_events(&shards, &filter, wanted)
+                let found = store.find_events(&shards, &filter, wanted)?;
+                let has_events = found.iter().any(|event| event.kind != EventKind::Gap);
+                let Some(tenant) = tenant.filter(|_| has_events && filter.message.is_some()) else {
+                    return Ok((found, false));
+                };
+                let of_all_tenants = EventFilter {
+                    message: filter.message,
+                    kinds: vec![EventKind::Accepted],
+                    since_ms: filter.since_ms,
+                    ..EventFilter::default()
+                };
+                let accepted = store.find_events(&shards, &of_all_tenants, HISTORY_EVENTS_MAX)?;
+                Ok((found, was_sent_to_other_tenants(&tenant, &accepted)))
             })
             .await?;
         // Cut before encoding, because only a message's first encoded event has its labels.
         found.retain(|event| self.is_visible_to_clients(event));
         let events = events::encode_events(&found[found.len().saturating_sub(limit)..]);
-        Ok(Response::new(v1::FindEventsResponse { events }))
+        Ok(Response::new(v1::FindEventsResponse {
+            events,
+            other_tenants,
+        }))
     }
 
     async fn read(

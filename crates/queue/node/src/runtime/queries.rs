@@ -260,6 +260,7 @@ fn item_summary(
         labels: None,
         send_at_ms: message.send_at_ms(),
         item_return_path: item.return_path.as_deref().map(str::to_owned),
+        other_tenants: false,
     };
     live.add_rate_limit_to_summary(id, item, &mut summary);
     summary

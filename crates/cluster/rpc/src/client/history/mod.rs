@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use events::{
     DomainPartition, Event, EventFilter, EventId, EventKind, ReportDimension, ReportQuery,
-    ReportTable,
+    ReportTable, Timeline,
 };
 use futures::future::try_join_all;
 
 use super::{CallError, QueueClient, REQUEST_RETRY_TIMEOUT};
-use proto::v1;
 use proto::version::SEND_OPTIONS;
+use proto::{Ulid, v1};
 pub use read::{EventPage, HISTORY_WAIT_MAX};
 use replicas::{HistoryCallError, ShardsByNodeAddress};
 
@@ -34,6 +34,12 @@ const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct HistoryClient {
     client: QueueClient,
+}
+
+/// The result of a search, as in [`v1::FindEventsResponse`].
+struct FoundEvents {
+    events: Vec<Event>,
+    other_tenants: bool,
 }
 
 impl QueueClient {
@@ -63,11 +69,32 @@ impl HistoryClient {
         filter: &EventFilter,
         limit: usize,
     ) -> Result<Vec<Event>, CallError> {
+        Ok(self.search(filter, limit).await?.events)
+    }
+
+    /// Returns the timeline of `message` as far as the history has it, with the events that match
+    /// `filter`.
+    pub async fn find_timeline(
+        &self,
+        message: Ulid,
+        filter: &EventFilter,
+    ) -> Result<Timeline, CallError> {
+        let filter = EventFilter {
+            message: Some(message),
+            ..filter.clone()
+        };
+        let found = self.search(&filter, HISTORY_EVENTS_MAX).await?;
+        let mut timeline = Timeline::new(message, found.events, HISTORY_EVENTS_MAX);
+        timeline.other_tenants = found.other_tenants;
+        Ok(timeline)
+    }
+
+    async fn search(&self, filter: &EventFilter, limit: usize) -> Result<FoundEvents, CallError> {
         let mut shards = self.shard_numbers().await?;
         if let Some(message) = filter.message {
             shards = vec![self.client.current_topology().shard_of_message(message)];
         }
-        let has_gap = |events: &Vec<Event>| events.iter().any(|event| event.kind == EventKind::Gap);
+        let has_gap = |found: &FoundEvents| found.events.iter().any(|it| it.kind == EventKind::Gap);
         self.query_with_failover(
             &shards,
             |plan| self.find_events_on_nodes(plan, filter, limit),
@@ -118,7 +145,7 @@ impl HistoryClient {
         plan: ShardsByNodeAddress,
         filter: &EventFilter,
         limit: usize,
-    ) -> Result<Vec<Event>, HistoryCallError> {
+    ) -> Result<FoundEvents, HistoryCallError> {
         let filter = v1::EventFilter::from(filter);
         let mut calls = Vec::new();
         for (address, shards) in plan {
@@ -133,12 +160,16 @@ impl HistoryClient {
                 |mut node| async move { node.find(request).await },
             ));
         }
-        let mut events = Vec::new();
+        let (mut events, mut other_tenants) = (Vec::new(), false);
         for answer in try_join_all(calls).await? {
+            other_tenants |= answer.other_tenants;
             events.extend(decode_events(answer.events, Some(&filter))?);
         }
         events.sort_by_key(|event| (event.time_ms, event.id));
-        Ok(events.split_off(events.len().saturating_sub(limit)))
+        Ok(FoundEvents {
+            events: events.split_off(events.len().saturating_sub(limit)),
+            other_tenants,
+        })
     }
 
     async fn aggregate_on_nodes(

@@ -27,24 +27,24 @@ impl QueueClient {
             ..filter.clone()
         };
         let (history, admin) = (self.history(), self.admin_client());
-        let build = |events| Timeline::new(message, events, HISTORY_EVENTS_MAX);
-        let (timeline, declined) = match history.find_events(&filter, HISTORY_EVENTS_MAX).await {
-            Ok(events) => (build(events), None),
-            Err(error @ CallError::Declined { .. }) => (build(Vec::new()), Some(error)),
+        let empty = || Timeline::new(message, Vec::new(), HISTORY_EVENTS_MAX);
+        let (timeline, declined) = match history.find_timeline(message, &filter).await {
+            Ok(timeline) => (timeline, None),
+            Err(error @ CallError::Declined { .. }) => (empty(), Some(error)),
             Err(error) => return Err(error),
         };
-        if timeline.is_complete() {
+        if timeline.is_complete() && !timeline.truncated {
             return Ok(timeline);
         }
         let response = admin.message_details(message).await?;
         let timeline = timeline.with_queue_state(&response, &filter, unix_ms());
         match declined {
-            Some(error) if timeline.is_empty() => return Err(error),
+            Some(error) if timeline.is_empty() && !timeline.other_tenants => return Err(error),
             None if response.found && !timeline.is_complete() => {}
             _ => return Ok(timeline),
         }
         tokio::time::sleep(HISTORY_RETRY_DELAY).await;
-        let events = history.find_events(&filter, HISTORY_EVENTS_MAX).await?;
-        Ok(build(events).with_queue_state(&response, &filter, unix_ms()))
+        let timeline = history.find_timeline(message, &filter).await?;
+        Ok(timeline.with_queue_state(&response, &filter, unix_ms()))
     }
 }

@@ -1,5 +1,5 @@
 //! Tenant-scoped queries. Items of other tenants are treated as nonexistent, even within a shared
-//! message.
+//! message. The tenant that sent such a message learns only that its view is partial.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use leader::ShardRows;
 use message::Ulid;
 use proto::v1;
 use queue::view::LIST_SCAN_ROWS_MAX;
-use queue::{Item, ItemId, ItemState};
+use queue::{Annotations, Item, ItemId, ItemState};
 use replica::wire::log::{item_id_from_wire, parse_message_id};
 
 use super::LeaderView;
@@ -51,6 +51,37 @@ pub fn answer_tenant_query(
 fn tenant_owns_item(tenant: &str, id: ItemId, item: &Item, rows: &mut impl ShardRows) -> bool {
     let message = rows.messages().get(&id.message);
     message.is_some_and(|message| **item.tenant(&message) == *tenant)
+}
+
+/// Returns whether `tenant` sent the queued message with this ID, and some of its recipients belong
+/// to other tenants.
+fn was_sent_to_other_tenants(tenant: &str, id: &[u8], rows: &mut impl ShardRows) -> bool {
+    let Some(id) = proto::ulid(id) else {
+        return false;
+    };
+    let Some(message) = rows.messages().get(&id) else {
+        return false;
+    };
+    // An edge node names the submitter only if there is another tenant. That outlasts the items.
+    let annotations = Annotations::load(id, &message, rows);
+    if let Some(named) = annotations.filter(|it| !it.submitter_tenant.is_empty()) {
+        return *named.submitter_tenant == *tenant;
+    }
+    // Older edge nodes do not always name it. Only the submitter's own items have a principal.
+    let first = ItemId {
+        message: id,
+        number: 0,
+    };
+    let items = rows
+        .items()
+        .range(Some(&first), message.items_left as usize);
+    let (mut is_sender, mut has_others) = (false, false);
+    for (_, item) in items.iter().filter(|(key, _)| key.message == id) {
+        let is_own = **item.tenant(&message) == *tenant;
+        is_sender |= is_own && !item.principal(&message).is_empty();
+        has_others |= !is_own;
+    }
+    is_sender && has_others
 }
 
 /// Counts one page of the tenant's queue items by destination and state. Scans the items because
@@ -119,6 +150,12 @@ fn list(
     filter.tenant = tenant.to_owned();
     let mut found = super::list(&request, rows, live);
     retain_tenant_items(tenant, &mut found.items);
+    let message = |item: &v1::ItemSummary| item.item.clone().unwrap_or_default().message;
+    for items in found.items.chunk_by_mut(|a, b| message(a) == message(b)) {
+        if was_sent_to_other_tenants(tenant, &message(&items[0]), rows) {
+            items.iter_mut().for_each(|item| item.other_tenants = true);
+        }
+    }
     found
 }
 
@@ -132,8 +169,12 @@ fn show(
 ) -> v1::ShowResponse {
     let mut found = super::show_message(request, rows, live);
     retain_tenant_items(tenant, &mut found.items);
+    found.other_tenants = was_sent_to_other_tenants(tenant, &request.message, rows);
     if found.items.is_empty() {
-        return v1::ShowResponse::default();
+        return v1::ShowResponse {
+            other_tenants: found.other_tenants,
+            ..Default::default()
+        };
     }
     let number = |item: &Option<v1::ItemRef>| item.as_ref().map(|item| item.number);
     let own: BTreeSet<_> = found.items.iter().map(|one| number(&one.item)).collect();
