@@ -351,6 +351,11 @@ impl IncomingMessage {
         if let Some((reply, reason)) = self.failed.take() {
             return AppendOutcome::Refused(self.id_if_chunks_sent(), reply, reason);
         }
+        if let Some(securing) = self.secure_request_key()
+            && let Err(outcome) = securing.await
+        {
+            return outcome;
+        }
         let Some(placement) = self.assign_id_and_shard(true).await else {
             return AppendOutcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };

@@ -16,6 +16,7 @@ use resource::reputation::HOLD_REASON_BYTES_MAX;
 use smtp::server::CommitRequest;
 
 use crate::append::ClientInfo;
+use crate::request_key::KeyRole;
 
 /// Maximum recipients per queue item (one message to one destination). Every next hop must accept
 /// this many in one transaction (RFC 5321 section 4.5.3.1.8).
@@ -183,6 +184,8 @@ pub(crate) struct StoredKey {
     pub request_digest: Option<[u8; 32]>,
     /// The application did not ask for the key.
     pub is_implicit: bool,
+    /// The hash of the HTTP request's key, unless an earlier message of the request has secured it.
+    pub request_key: Option<([u8; 32], KeyRole)>,
 }
 
 impl StoredOptions {

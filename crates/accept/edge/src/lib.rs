@@ -65,6 +65,7 @@ pub mod preview;
 mod proxy;
 mod quota;
 mod ready;
+mod request_key;
 mod sender_holds;
 mod session;
 mod session_tickets;

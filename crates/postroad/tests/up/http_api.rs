@@ -316,3 +316,24 @@ fn a_sender_is_told_that_it_cannot_see_or_cancel_the_part_of_another_tenant() {
         }
     }
 }
+
+#[test]
+fn the_queue_ties_a_key_to_a_batch_whose_first_message_fails() {
+    let sink = MockSmtpServer::start();
+    let relay = ApiRelay::new(sink.port, sink.port);
+    let _up = relay.start();
+    let send = |recipients: &[&str]| {
+        let message = |to: &&str| json!({"from": "app@shop.example", "to": to, "text": "Hello"});
+        let body = json!({"messages": Vec::from_iter(recipients.iter().map(message))});
+        let (target, key) = ("POST /v1/messages/batch", "Idempotency-Key: k\r\n");
+        relay.call("shop", target, key, &body.to_string())
+    };
+    assert_eq!(send(&["nobody"]).0, 200, "a refused request uses no key");
+    for is_duplicate in [false, true] {
+        let (_, body) = send(&["nobody", "a@example.com"]);
+        assert_eq!(body["results"][1]["duplicate"], is_duplicate, "{body}");
+    }
+    for other in ["a@example.com", "nobody"] {
+        assert_eq!(send(&[other]).0, 409);
+    }
+}

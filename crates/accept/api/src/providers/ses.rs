@@ -117,9 +117,9 @@ pub(super) fn error_codes(error: &ApiError) -> (ErrorCode, ErrorCode) {
         ErrorKind::Malformed
         | ErrorKind::Invalid
         | ErrorKind::Unsupported
-        | ErrorKind::KeyConflict
         | ErrorKind::NotCancellable => invalid(Status::BAD_REQUEST),
         ErrorKind::NotFound
+        | ErrorKind::KeyConflict
         | ErrorKind::MethodNotAllowed
         | ErrorKind::TooLarge
         | ErrorKind::UnsupportedMediaType => invalid(error.kind.status()),

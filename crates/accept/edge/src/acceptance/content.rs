@@ -203,6 +203,11 @@ impl MailClient {
                     return MessageOutcome::Refused(MessageRefusal::from_filter(reply));
                 }
                 Err(NotQueuedReason::Discarded(id)) => {
+                    if let Some(securing) = incoming.secure_request_key_for_discard()
+                        && let Err(outcome) = securing.await
+                    {
+                        return self.report_append(transaction, &commit, outcome, 0.0, &findings);
+                    }
                     transaction.keep_quota_charged(true);
                     self.logger().message_discarded(id, &commit, &findings);
                     count_message("discarded");

@@ -17,15 +17,19 @@ use resource::Catalog;
 use rpc::client::TopologyView;
 use util::LogLimiter;
 
+use super::upload::HTTP_QUEUE_TIMEOUT;
 use super::{MailClient, MailTransaction, MessageRefusal, RefusedPart};
-use crate::append::IncomingMessage;
+use crate::append::{IncomingMessage, QueueAppender};
 use crate::append_request::{StoredKey, StoredOptions};
+use crate::request_key::{KeyRole, RequestKey};
 
 /// Interval between warnings that options are dropped. The cause lasts as long as an upgrade.
 const DROPPED_OPTIONS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// First input of every key hash. Changing it, or any other input, makes retries across an upgrade
 /// send twice.
 const KEY_HASH_LABEL: &str = "postroad idempotency key 1";
+/// Takes the place of 0 in the key of a first message whose request has claimed that key.
+const DISPLACED_MESSAGE_NUMBER: u32 = u32::MAX;
 
 /// The options that an HTTP request gives for one message.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +38,19 @@ pub(crate) struct SendOptions {
     pub idempotency: Option<IdempotencyKey>,
     /// Milliseconds since the Unix epoch. A time in the past means now.
     pub send_at_ms: Option<u64>,
+    pub key_state: RequestKeyState,
+}
+
+/// What is known about the idempotency key of a message's HTTP request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum RequestKeyState {
+    /// Nothing is left to check: the message did not come by HTTP, or the queue has accepted the key
+    /// for an earlier message of the request.
+    #[default]
+    Settled,
+    Unchecked,
+    /// The queue has refused the first message of a batch, because its key is in use.
+    InUse,
 }
 
 /// The idempotency key of an HTTP request.
@@ -160,7 +177,7 @@ impl MailClient {
             return Err(invalid(RefusedPart::Labels, reason));
         }
         Ok(Some(Box::new(StoredOptions {
-            key: key.map(|key| key.into_stored(&submitter, envelope)),
+            key: key.map(|key| key.into_stored(&submitter, envelope, requested.key_state)),
             tenant: submitter.tenant.clone(),
             labels,
             records_subject,
@@ -186,6 +203,26 @@ impl MailClient {
         {
             incoming.submitter_tenant = Some(tenant.clone());
         }
+    }
+
+    /// Returns whether a request other than the one with this digest has used `key`. For a request
+    /// of which no message reaches the queue.
+    pub async fn is_key_used_elsewhere(&self, key: &IdempotencyKey, digest: [u8; 32]) -> bool {
+        let Some(account) = &self.account else {
+            return false;
+        };
+        let (tenant, username) = (&account.tenant, Some(&*account.username));
+        let key = RequestKey {
+            appender: QueueAppender {
+                queue_timeout: HTTP_QUEUE_TIMEOUT,
+                ..self.node.appender.clone()
+            },
+            tenant: tenant.clone(),
+            hash: Submitter { tenant, username }.hash_numbered(&key.text, key.is_implicit, 0),
+            request_digest: digest,
+        };
+        let reached = key.appender.queue.current_topology().shard_count() > 0;
+        reached && key.belongs_to_another_request().await
     }
 
     /// Returns the account or tenant that lets this client send from `sender_domain`.
@@ -232,43 +269,69 @@ impl MailClient {
     }
 }
 
-impl KeySource {
-    /// Hashes the key with its owner, so that equal keys of different accounts never meet.
-    fn into_stored(self, submitter: &Submitter<'_>, envelope: &Envelope) -> StoredKey {
+impl Submitter<'_> {
+    /// Hashes a key with its owner, so that equal keys of different accounts never meet.
+    fn hash_key<'p>(&self, parts: impl IntoIterator<Item = &'p str>) -> [u8; 32] {
         let mut context = digest::Context::new(&digest::SHA256);
         let mut add = |text: &str| {
             context.update(&(text.len() as u64).to_be_bytes());
             context.update(text.as_bytes());
         };
         add(KEY_HASH_LABEL);
-        add(submitter.tenant);
-        add(&submitter.username.unwrap_or_default().to_lowercase());
-        match &self {
-            KeySource::Request(key) => {
-                add(if key.is_implicit { "sdk" } else { "request" });
-                add(&key.text);
-                add(&key.message_number.to_string());
-            }
-            // A mail server may split the recipients of one message over several transactions, all
-            // with the same header. The envelope tells those from a retry.
-            KeySource::Field(text) => {
-                add("field");
-                add(text);
-                let sender = envelope.return_path.mailbox();
-                add(&sender.map(String::from).unwrap_or_default());
-                let recipients = envelope.recipients.iter();
-                let mut recipients: Vec<String> = recipients.map(String::from).collect();
-                recipients.sort_unstable();
-                recipients.iter().for_each(|recipient| add(recipient));
-            }
-        }
+        add(self.tenant);
+        add(&self.username.unwrap_or_default().to_lowercase());
+        parts.into_iter().for_each(add);
         let mut hash = [0; 32];
         hash.copy_from_slice(context.finish().as_ref());
+        hash
+    }
+
+    /// Returns the hash for the message with this number in a request.
+    fn hash_numbered(&self, text: &str, is_implicit: bool, number: u32) -> [u8; 32] {
+        let source = if is_implicit { "sdk" } else { "request" };
+        self.hash_key([source, text, &number.to_string()])
+    }
+
+    /// Returns the hash for a key in the header. A mail server may split the recipients of one
+    /// message over several transactions, all with the same header. The envelope tells those from a
+    /// retry.
+    fn hash_field(&self, text: &str, envelope: &Envelope) -> [u8; 32] {
+        let sender = envelope.return_path.mailbox();
+        let sender = sender.map(String::from).unwrap_or_default();
+        let mut recipients: Vec<String> = envelope.recipients.iter().map(String::from).collect();
+        recipients.sort_unstable();
+        let recipients = recipients.iter().map(String::as_str);
+        self.hash_key(["field", text, &sender].into_iter().chain(recipients))
+    }
+}
+
+impl KeySource {
+    fn into_stored(
+        self,
+        submitter: &Submitter<'_>,
+        envelope: &Envelope,
+        state: RequestKeyState,
+    ) -> StoredKey {
+        let (text, is_implicit) = match &self {
+            KeySource::Request(key) => (&key.text, key.is_implicit),
+            KeySource::Field(text) => (text, false),
+        };
+        let numbered = |number| submitter.hash_numbered(text, is_implicit, number);
+        let (hash, role) = match &self {
+            KeySource::Field(_) => (submitter.hash_field(text, envelope), KeyRole::Claims),
+            KeySource::Request(_) if state == RequestKeyState::InUse => {
+                (numbered(DISPLACED_MESSAGE_NUMBER), KeyRole::Displaced)
+            }
+            KeySource::Request(key) if key.message_number == 0 => (numbered(0), KeyRole::Own),
+            KeySource::Request(key) => (numbered(key.message_number), KeyRole::Claims),
+        };
         StoredKey {
             hash,
-            // A retry regenerates Date and MIME boundaries, so a field's key ignores the content.
+            // An SMTP client's retry regenerates Date and MIME boundaries, so a field's key ignores
+            // the content. By HTTP, the request key compares it.
             request_digest: matches!(self, KeySource::Field(_)).then_some(hash),
-            is_implicit: matches!(self, KeySource::Request(key) if key.is_implicit),
+            is_implicit,
+            request_key: (state != RequestKeyState::Settled).then(|| (numbered(0), role)),
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::quota::QuotaReservation;
 
 /// How long each call to the queue waits for a leader. It covers many elections, and ends before
 /// the 30 s after which common HTTP clients and proxies give up.
-const HTTP_QUEUE_TIMEOUT: Duration = Duration::from_secs(25);
+pub(super) const HTTP_QUEUE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum bytes processed in one step. Repairing the header or the line endings copies a step.
 const STEP_BYTES_MAX: usize = 64 << 10;
 /// Copies of up to one chunk that exist at once: the chunk being filled, the one in flight, and its
@@ -221,6 +221,14 @@ impl Upload<'_> {
             incoming.flush_if_due(Instant::now()).await;
         }
         next.await
+    }
+
+    /// Returns false once it is certain that the message has no idempotency key.
+    pub fn may_have_key(&self) -> bool {
+        self.transaction.incoming.as_ref().is_some_and(|incoming| {
+            let has_key = incoming.options.as_ref().is_some_and(|it| it.key.is_some());
+            has_key || incoming.is_collecting_header()
+        })
     }
 
     /// Processes the next piece of content, of any size and with any line endings.

@@ -79,6 +79,11 @@ impl RequestBody {
         self.hasher = Some(digest::Context::new(&digest::SHA256));
     }
 
+    /// Undoes [`RequestBody::start_hashing`].
+    pub fn stop_hashing(&mut self) {
+        self.hasher = None;
+    }
+
     /// Returns the SHA-256 of the body, or zeros without [`RequestBody::start_hashing`].
     pub fn take_sha256(&mut self) -> [u8; 32] {
         let mut sha256 = [0; 32];

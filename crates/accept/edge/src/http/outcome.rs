@@ -16,16 +16,18 @@ pub(super) fn outcome_to_result(
         MessageOutcome::Queued(id) => accepted(id, false),
         MessageOutcome::Duplicate(id) => accepted(id, true),
         MessageOutcome::Refused(refusal) => Err(refusal_to_error(refusal, outgoing)),
-        MessageOutcome::KeyConflict => {
-            let text = "the idempotency key was used for a different request; use a new key";
-            Err(ApiError::new(ErrorKind::KeyConflict, text).at(IDEMPOTENCY_KEY_FIELD))
-        }
+        MessageOutcome::KeyConflict => Err(key_conflict()),
         MessageOutcome::Unknown => {
             let text = "the queue did not confirm the message, which may or may not be queued; \
                  repeat the request, with the same idempotency key if it had one";
             Err(ApiError::new(ErrorKind::OutcomeUnknown, text))
         }
     }
+}
+
+pub(super) fn key_conflict() -> ApiError {
+    let text = "the idempotency key was used for a different request; use a new key";
+    ApiError::new(ErrorKind::KeyConflict, text).at(IDEMPOTENCY_KEY_FIELD)
 }
 
 /// Converts a refusal of `outgoing` to an error that names the field of the request.

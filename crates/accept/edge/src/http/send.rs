@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::providers::INVOCATION_ID_HEADER;
 use api::{
-    Accepted, ApiError, Context, ErrorKind, Outgoing, RawEnvelope, SendEndpoint, SendMode,
+    Accepted, ApiError, Context, Dialect, ErrorKind, Outgoing, RawEnvelope, SendEndpoint, SendMode,
     SendRequest, limits,
 };
 use aws_lc_rs::digest;
@@ -19,10 +19,10 @@ use util::clock::unix_ms;
 
 use super::body::RequestBody;
 use super::credentials::{UnverifiedSignature, tenant_of};
-use super::outcome::{outcome_to_result, refusal_to_error};
+use super::outcome::{key_conflict, outcome_to_result, refusal_to_error};
 use super::request::new_request_id;
 use super::state::HttpState;
-use crate::acceptance::{IdempotencyKey, MailClient, SendOptions, Submission};
+use crate::acceptance::{IdempotencyKey, MailClient, RequestKeyState, SendOptions, Submission};
 
 /// Larger bodies are parsed on a blocking thread, so that other connections do not wait. Parsing
 /// this much takes about a millisecond.
@@ -56,7 +56,10 @@ impl SendHandler<'_> {
     ) -> Result<Response<Bytes>, ApiError> {
         let key = self.idempotency_key()?;
         body.limit_to(limits::body_bytes_max(client.node.settings().message_size))?;
-        if key.is_some() || signature.is_some() {
+        // A raw message in a request to SES can have a key in its header.
+        let dialect = Dialect::of_path(self.head.uri.path());
+        let may_be_raw = matches!(dialect, Some(Dialect::SesV1 | Dialect::SesV2));
+        if key.is_some() || signature.is_some() || may_be_raw {
             body.start_hashing();
         }
         let signed_by = signature.as_ref().map(|it| it.account.tenant.clone());
@@ -99,7 +102,7 @@ impl SendHandler<'_> {
         let results = match &request.messages[..] {
             _ if request.dry_run => Vec::new(),
             [Ok(only)] if request.mode != SendMode::EachWithResult => {
-                vec![send_one(client, only, 0, &identity).await]
+                vec![send_one(client, only, 0, &identity, RequestKeyState::Unchecked).await]
             }
             _ => Box::pin(send_batch(client, &request, &identity, body_bytes)).await?,
         };
@@ -116,16 +119,15 @@ impl SendHandler<'_> {
         let domain = |sender: Option<&Mailbox>| client.default_domain(sender);
         let envelope = RawEnvelope::from_request(&self.head.uri, &self.head.headers, &domain)?;
         body.limit_to(client.node.settings().message_size)?;
-        if key.is_some() {
-            body.start_hashing();
-        }
+        // The message's header can have a key too.
+        body.start_hashing();
         let (bytes, tenant) = (raw_memory_bytes(client, body), tenant_of(client));
         body.reserve(&self.state.budget, &tenant, bytes).await?;
         let start = read_start(&envelope, body).await?;
         let mut outgoing = Outgoing::from_raw_with_default_domain(start, envelope, &domain)?;
         let start = std::mem::take(&mut outgoing.content);
         let refused = |refusal| refusal_to_error(refusal, &outgoing);
-        let submission = submission(&outgoing, key.clone());
+        let submission = submission(&outgoing, key.clone(), RequestKeyState::Unchecked);
         let upload = if let Some(bytes) = body.declared_bytes() {
             client.begin_reserved(submission, bytes).await
         } else {
@@ -139,6 +141,9 @@ impl SendHandler<'_> {
             upload.push(piece).await.map_err(refused)?;
         }
         while let Some(piece) = upload.wait_for(body.next_piece()).await? {
+            if !upload.may_have_key() {
+                body.stop_hashing();
+            }
             upload.push(piece).await.map_err(refused)?;
         }
         let identity = self.identity(key, &body.take_sha256());
@@ -177,15 +182,13 @@ impl SendHandler<'_> {
     }
 
     fn identity(&self, key: Option<IdempotencyKey>, body_sha256: &[u8; 32]) -> RequestIdentity {
+        let mut hasher = digest::Context::new(&digest::SHA256);
+        hasher.update(body_sha256);
+        // The query of a raw message is its envelope.
+        let target = self.head.uri.path_and_query();
+        hasher.update(target.map_or("", |target| target.as_str()).as_bytes());
         let mut digest = [0; 32];
-        if key.is_some() {
-            let mut hasher = digest::Context::new(&digest::SHA256);
-            hasher.update(body_sha256);
-            // The query of a raw message is its envelope.
-            let target = self.head.uri.path_and_query();
-            hasher.update(target.map_or("", |target| target.as_str()).as_bytes());
-            digest.copy_from_slice(hasher.finish().as_ref());
-        }
+        digest.copy_from_slice(hasher.finish().as_ref());
         RequestIdentity { key, digest }
     }
 }
@@ -241,7 +244,11 @@ fn unshared_bytes(request: &SendRequest) -> usize {
     request.messages.iter().flatten().map(own_bytes).sum()
 }
 
-fn submission(outgoing: &Outgoing, idempotency: Option<IdempotencyKey>) -> Submission {
+fn submission(
+    outgoing: &Outgoing,
+    idempotency: Option<IdempotencyKey>,
+    key_state: RequestKeyState,
+) -> Submission {
     let recipients = outgoing.recipients.iter();
     Submission {
         return_path: ReversePath::Mailbox(outgoing.return_path.clone()),
@@ -250,6 +257,7 @@ fn submission(outgoing: &Outgoing, idempotency: Option<IdempotencyKey>) -> Submi
             labels: outgoing.labels.clone(),
             idempotency,
             send_at_ms: outgoing.send_at_ms,
+            key_state,
         },
     }
 }
@@ -263,7 +271,8 @@ async fn check_all(
     let mut dry_run = client.dry_run();
     for (number, message) in request.messages.iter().enumerate() {
         let outgoing = message.as_ref().map_err(ApiError::clone)?;
-        let submission = submission(outgoing, identity.key_of_message(number));
+        let key = identity.key_of_message(number);
+        let submission = submission(outgoing, key, RequestKeyState::Unchecked);
         let checked = dry_run.check(submission, &outgoing.content).await;
         checked.map_err(|refusal| refusal_to_error(refusal, outgoing))?;
         // Checks seldom wait, and a thousand of them must not hold up other connections.
@@ -277,10 +286,22 @@ async fn send_one(
     outgoing: &Outgoing,
     number: usize,
     identity: &RequestIdentity,
+    key_state: RequestKeyState,
 ) -> Result<Accepted, ApiError> {
-    let submission = submission(outgoing, identity.key_of_message(number));
+    let submission = submission(outgoing, identity.key_of_message(number), key_state);
     let outcome = client.send(submission, &outgoing.content, identity.digest);
     outcome_to_result(outcome.await, outgoing)
+}
+
+fn is_key_conflict(error: &ApiError) -> bool {
+    error.kind == ErrorKind::KeyConflict
+}
+
+fn is_outage(error: &ApiError) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
+    )
 }
 
 /// Queues the messages of a request and returns a result for each.
@@ -294,44 +315,50 @@ async fn send_batch(
     body_bytes: usize,
 ) -> Result<Vec<Result<Accepted, ApiError>>, ApiError> {
     let has_stopped = &AtomicBool::new(false);
-    let attempt = |number: usize| async move {
+    let attempt = |number: usize, key_state| async move {
         let outgoing = request.messages[number].as_ref().map_err(ApiError::clone)?;
         if has_stopped.load(Ordering::Relaxed) {
             let text = "not queued, because an earlier message of the request failed; try again";
             return Err(ApiError::new(ErrorKind::Unavailable, text));
         }
-        let result = send_one(client, outgoing, number, identity).await;
+        let mut result = send_one(client, outgoing, number, identity, key_state).await;
+        // An earlier attempt in which this message failed may have claimed its key.
+        if number == 0 && result.as_ref().is_err_and(is_key_conflict) {
+            result = send_one(client, outgoing, number, identity, RequestKeyState::InUse).await;
+        }
         // If the queue is down, each further message would wait for it again.
-        let is_fatal = |error: &ApiError| {
-            request.mode == SendMode::AllCheckedFirst
-                || matches!(
-                    error.kind,
-                    ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
-                )
-        };
+        let is_fatal =
+            |error: &ApiError| request.mode == SendMode::AllCheckedFirst || is_outage(error);
         has_stopped.fetch_or(result.as_ref().is_err_and(is_fatal), Ordering::Relaxed);
         result
     };
     let mut numbers = 0..request.messages.len();
     let mut results = Vec::with_capacity(numbers.len());
-    // With a key, go one by one until the queue has accepted it. A longer request that reuses a key
-    // would otherwise get its last messages queued, whose derived keys are new.
+    // With a key, go one by one until the queue has accepted it for this request. The other
+    // messages then need no check.
     let mut is_key_checked = identity.key.is_none();
     while !is_key_checked && let Some(number) = numbers.next() {
-        match attempt(number).await {
-            Err(error) if error.kind == ErrorKind::KeyConflict => return Err(error),
+        match attempt(number, RequestKeyState::Unchecked).await {
+            Err(error) if is_key_conflict(&error) => return Err(error),
             result => {
                 is_key_checked = result.is_ok();
                 results.push(result);
             }
         }
     }
+    // A batch whose messages are all refused has status 200, and the queue has not seen its key.
+    if let Some(key) = identity.key.as_ref().filter(|_| !is_key_checked)
+        && !results.iter().any(|it| it.as_ref().is_err_and(is_outage))
+        && client.is_key_used_elsewhere(key, identity.digest).await
+    {
+        return Err(key_conflict());
+    }
     // Stay within what was reserved for sending. Messages can share their content, so their sizes
     // may add up to far more than the body's.
     let largest = request.messages.iter().flatten().map(Outgoing::size).max();
     let each = client.send_memory_bytes(largest.unwrap_or(0) as usize);
     let fitting = client.send_memory_bytes(body_bytes) / each.max(1);
-    let rest = stream::iter(numbers).map(attempt);
+    let rest = stream::iter(numbers).map(|number| attempt(number, RequestKeyState::Settled));
     let rest = rest.buffered(fitting.clamp(1, CONCURRENT_MESSAGES_MAX));
     results.extend(rest.collect::<Vec<_>>().await);
     Ok(results)

@@ -192,3 +192,118 @@ async fn scheduled_mail_is_dated_by_its_send_time_unless_it_has_a_date() {
         assert_eq!(dates.collect::<Vec<_>>(), [expected], "{target}");
     }
 }
+
+#[tokio::test]
+async fn a_key_belongs_to_its_batch_whichever_messages_succeed() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let status = async |key: &str, local_parts: &[&str]| {
+        let batch = batch_request(&with_key(key), local_parts);
+        exchange(&world, &batch).await.status
+    };
+    let batches = [&["foreign", "a"][..], &["a"], &["foreign", "foreign", "a"]];
+    for (number, first) in batches.into_iter().enumerate() {
+        let key = number.to_string();
+        assert_eq!(status(&key, &["foreign"]).await, 200, "uses no key");
+        assert_eq!(status(&key, first).await, 200);
+        for batch in batches.into_iter().chain([&["foreign"][..]]) {
+            let expected = if batch == first { 200 } else { 409 };
+            assert_eq!(status(&key, batch).await, expected, "{first:?} {batch:?}");
+        }
+        let single = exchange(&world, &send_request(&with_key(&key))).await;
+        assert_eq!(single.status, 409);
+        assert_eq!(world.store.messages().len(), number + 1);
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_batch_queues_a_first_message_that_was_refused_before() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    let mut messages = messages_from(&["a", "b"]);
+    messages[0]["from"] = "ceo@else.example".into();
+    messages[0]["sender"] = "a@client.example".into();
+    let body = json!({"messages": messages}).to_string();
+    let batch = request("POST /v1/messages/batch", &with_key("k"), &body);
+    for (account, duplicates) in [
+        ("", json!([null, false])),
+        (", sendOnBehalf: true", json!([false, true])),
+        (", sendOnBehalf: true", json!([true, true])),
+        ("", json!([null, true])),
+    ] {
+        Resources {
+            account,
+            ..PLAIN_HTTP
+        }
+        .apply(&world);
+        let results = &exchange(&world, &batch).await.body["results"];
+        let found = json!([results[0]["duplicate"], results[1]["duplicate"]]);
+        assert_eq!(found, duplicates, "{results}");
+    }
+    assert_eq!(world.store.messages().len(), 2);
+}
+
+#[tokio::test]
+async fn a_discarded_message_uses_up_its_key() {
+    let milter = crate::world::milter::FakeMilter::start().await;
+    let pool = format!(", {}", milter.edge_pool_milters_yaml(""));
+    let world = Resources {
+        pool: &pool,
+        ..PLAIN_HTTP
+    }
+    .start(|_| {})
+    .await;
+    for (key, subject, status) in [
+        ("1", "discard", 202),
+        ("1", "discard", 202),
+        ("1", "Hi", 409),
+        ("2", "Hi", 202),
+        ("2", "discard", 409),
+    ] {
+        let mut message = message_from("ann@client.example");
+        message["subject"] = subject.into();
+        let text = request("POST /v1/messages", &with_key(key), &message.to_string());
+        assert_eq!(
+            exchange(&world, &text).await.status,
+            status,
+            "{key} {subject}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_key_in_the_header_of_a_raw_message_compares_the_whole_request() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    // The difference comes long after the header.
+    let filler = "text\n".repeat(200_000);
+    for (to, end, status) in [
+        ("bob", "one", 202),
+        ("bob", "one", 202),
+        ("bob", "two", 409),
+        ("eve", "one", 409),
+    ] {
+        let content = format!(
+            "X-Postroad-Idempotency-Key: k\nFrom: ann@client.example\nTo: {to}@else.example\n\n\
+             {filler}{end}\n"
+        );
+        let raw = request("POST /v1/messages/raw", &bearer(1), &content);
+        assert_eq!(exchange(&world, &raw).await.status, status, "{to} {end}");
+    }
+    assert_eq!(world.store.messages().len(), 1);
+}
+
+/// A retry across an upgrade is recognized only if these hashes never change.
+#[tokio::test]
+async fn messages_have_the_keys_that_earlier_releases_stored() {
+    let world = PLAIN_HTTP.start(|_| {}).await;
+    exchange(&world, &batch_request(&with_key("k"), &["foreign", "a"])).await;
+    let content = "X-Postroad-Idempotency-Key: f\nFrom: a@client.example\nTo: b@else.example\n\n";
+    exchange(
+        &world,
+        &request("POST /v1/messages/raw", &bearer(1), content),
+    )
+    .await;
+    let stored = world.store.messages().into_iter();
+    let stored: Vec<_> = stored.filter_map(|(facts, _)| facts.idempotency).collect();
+    assert_eq!(stored[0].key[..8], [155, 160, 59, 134, 80, 166, 135, 100]);
+    assert_eq!(stored[1].key[..8], [33, 96, 20, 4, 185, 191, 104, 98]);
+    assert_eq!(stored[1].request_digest, stored[1].key);
+}

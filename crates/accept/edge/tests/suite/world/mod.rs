@@ -96,6 +96,13 @@ impl FakeQueueStore {
             }
         };
         let facts = append.facts.unwrap();
+        // Without items, an append only stores its idempotency key, or with an old ID asks for it.
+        if facts.items.is_empty() {
+            return Some(match ulid(&facts.message).unwrap().timestamp_ms() {
+                0 => AppendOutcome::Stale,
+                _ => AppendOutcome::Created,
+            });
+        }
         match facts.return_path.split('@').next().unwrap() {
             "full" => return Some(AppendOutcome::Full),
             "never" => return None,

@@ -481,6 +481,9 @@ fn validation_checks_send_options() {
     let facts = valid.facts.as_mut().unwrap();
     (facts.idempotency, facts.labels) = (key(7, 32), labels(&["a", "b"], "Hello"));
     facts.not_before_ms = days_ahead(30);
+    let mut only_a_key = valid.clone();
+    only_a_key.facts.as_mut().unwrap().items.clear();
+    assert!(envelope_from_append(only_a_key).is_ok());
     assert_eq!(envelope_from_append(valid).unwrap().0.min_version(), 6);
 
     for (error, start) in [

@@ -170,7 +170,8 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
             ),
         ));
     }
-    if facts.items.is_empty() {
+    // An append without items queues nothing, and serves to store its idempotency key.
+    if facts.items.is_empty() && facts.idempotency.is_none() {
         return Err(field_error(
             "items",
             "cannot queue a message that has no recipients",
