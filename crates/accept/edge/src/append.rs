@@ -77,8 +77,8 @@ pub(crate) struct ClientInfo {
     /// The host name with which this server greeted the client. Also used in the `ReceivedField`
     /// field.
     pub server_name: Arc<str>,
-    /// Whether the client may relay. If so, missing header fields are added to its messages and
-    /// unwanted ones removed (RFC 6409).
+    /// Whether the client may relay or is a local user. If so, missing header fields are added to
+    /// its messages and unwanted ones removed (RFC 6409).
     pub is_submitter: bool,
 }
 

@@ -56,6 +56,8 @@ pub struct Config {
     /// Hostname for the greeting, the EHLO reply and trace fields (RFC 5321 section 4.1.1.1). The
     /// catalog may override it.
     pub hostname: ProcessHostnames,
+    /// The machine's fully qualified name in lower case, at which programs address local users.
+    pub machine_full_name: Option<String>,
     /// Addresses of the plaintext listeners. Port 0 picks a free port; see
     /// [`crate::EdgeHandle::listen_addresses`]. STARTTLS is offered if there are certificates.
     pub listen: Vec<SocketAddr>,
@@ -122,6 +124,7 @@ impl Config {
         Config {
             name: name.into(),
             hostname,
+            machine_full_name: None,
             listen,
             listen_tls: Vec::new(),
             certificates: None,

@@ -11,8 +11,8 @@ use rpc::QueueClient;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ReadinessProbe, Role, build_resolver, load_certificate, new_queue_client, node_name,
-    process_hostnames, run_single_role,
+    ReadinessProbe, Role, build_resolver, load_certificate, machine_host_name, new_queue_client,
+    node_name, process_hostnames, run_single_role,
 };
 use crate::config_watch::{self, CatalogReceiver};
 use crate::failure::Failure;
@@ -113,13 +113,17 @@ pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut ed
 /// Builds the edge role. Binds its sockets immediately, and also returns their addresses and the
 /// node's HTTP API. With `pickup`, the role also takes the mail in that spool directory.
 pub fn start_edge_role(
-    config: edge::Config,
+    mut config: edge::Config,
     queue: QueueClient,
     declared: CatalogReceiver,
     pickup: Option<Pickup>,
 ) -> Result<(Role, Vec<SocketAddr>, edge::HttpApi), Failure> {
     let stop = CancellationToken::new();
     let catalog = declared.clone();
+    if pickup.is_some() {
+        let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+        config.machine_full_name = find_full_name(&hosts, &machine_host_name());
+    }
     let node = edge::start(config, queue, declared, stop.clone()).map_err(Failure::failed)?;
     let (addresses, readiness) = (node.listen_addresses().to_vec(), node.readiness());
     let probe = ReadinessProbe::new("edge", move || match &*readiness.borrow() {
@@ -133,4 +137,30 @@ pub fn start_edge_role(
         Ok(())
     });
     Ok((Role { probe, stop, task }, addresses, http_api))
+}
+
+/// Returns the name that `hostname --fqdn` finds in the text of `/etc/hosts` for the machine
+/// `short`.
+fn find_full_name(hosts: &str, short: &str) -> Option<String> {
+    let prefix = format!("{}.", short.to_ascii_lowercase());
+    hosts.lines().find_map(|line| {
+        let line = line.split('#').next()?.to_ascii_lowercase();
+        let names: Vec<&str> = line.split_whitespace().skip(1).collect();
+        let first = names.first().filter(|name| name.starts_with(&prefix))?;
+        let is_machine = names.iter().any(|name| name.eq_ignore_ascii_case(short));
+        is_machine.then(|| (*first).to_owned())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_full_name_is_the_first_on_the_line_of_the_short_name() {
+        let hosts = "127.0.0.1 localhost web1\n192.0.2.1 web1.else.example # web1\n\
+                     127.0.1.1\tWeb1.shop.example web1\n";
+        assert_eq!(find_full_name(hosts, "web1").unwrap(), "web1.shop.example");
+        assert_eq!(find_full_name(hosts, "web2"), None);
+    }
 }

@@ -26,7 +26,7 @@ const FULL_NAME_CHARS_MAX: usize = 200;
 /// Characters kept of an invalid address: enough to recognize it.
 const INVALID_ADDRESS_CHARS_MAX: usize = 100;
 
-const ADDRESS_FIELDS: [&str; 5] = ["From", "Sender", "Reply-To", "To", "Cc"];
+pub const ADDRESS_FIELDS: [&str; 5] = ["From", "Sender", "Reply-To", "To", "Cc"];
 const HIDDEN_FIELDS: [&str; 2] = ["Bcc", "Resent-Bcc"];
 
 /// Reads a message and returns it with CRLF line endings. Unless `ignores_dot` is set, a line with

@@ -75,8 +75,11 @@ fn run(options: Options) -> Result<(), SendmailError> {
     match options.mode {
         Mode::Send => send(spool, &options),
         Mode::Smtp => {
-            let store =
-                |envelope: &SpoolEnvelope, content: &[u8]| hand_over(spool, envelope, content);
+            let host = OwnHost::new(&role::machine_host_name());
+            let store = |envelope: &SpoolEnvelope, content: &[u8]| {
+                let envelope = host.strip_envelope(envelope);
+                hand_over(spool, &envelope, &host.strip_header(content))
+            };
             smtp_input::serve(io::stdin().lock(), io::stdout().lock(), store)
                 .map_err(SendmailError::Input)
         }

@@ -1,24 +1,35 @@
 //! Programs address local users as `root@localhost` or `ann@web1`. No mail can be sent from or to
 //! such a name, so `sendmail` removes it, and the relay adds its default domain instead.
 
-use message::header::Field;
+use message::header::{Field, field_name, split_fields};
 use message::mime::address_spans;
+use message::submission::is_field_signed;
+
+use super::compose::ADDRESS_FIELDS;
+use crate::spool::SpoolEnvelope;
 
 /// The names of this machine that are not in the DNS.
 pub struct OwnHost {
-    names: [String; 4],
+    names: Vec<String>,
 }
 
 impl OwnHost {
-    /// A fully qualified `host_name` is not among the names, because it can be a mail domain.
+    /// A fully qualified `host_name` is not among the names, because only the relay knows whether
+    /// it is a mail domain.
     pub fn new(host_name: &str) -> OwnHost {
         let short = host_name.split('.').next().unwrap_or_default();
-        let names = [
+        let names = vec![
             "@localhost".into(),
             "@localhost.localdomain".into(),
             format!("@{short}"),
             format!("@{short}.localdomain"),
         ];
+        OwnHost { names }
+    }
+
+    /// Creates a host that has only this name.
+    pub fn with_name(name: &str) -> OwnHost {
+        let names = vec![format!("@{name}")];
         OwnHost { names }
     }
 
@@ -33,6 +44,34 @@ impl OwnHost {
         } else {
             address
         }
+    }
+
+    /// Applies [`OwnHost::strip`] to the addresses of an envelope.
+    pub fn strip_envelope(&self, envelope: &SpoolEnvelope) -> SpoolEnvelope {
+        let mut envelope = envelope.clone();
+        let recipients = envelope.recipients.iter_mut().map(|it| &mut it.address);
+        for address in recipients.chain([&mut envelope.sender]) {
+            address.truncate(self.strip(address.as_bytes()).len());
+        }
+        envelope
+    }
+
+    /// Applies [`OwnHost::strip`] to the unsigned address fields of a message with CRLF line ends.
+    pub fn strip_header(&self, content: &[u8]) -> Vec<u8> {
+        let fields = split_fields(content).take_while(|field| field_name(field.whole).is_some());
+        let (header, body) = content.split_at(fields.map(|field| field.whole.len()).sum());
+        let mut names = ADDRESS_FIELDS.to_vec();
+        names.retain(|name| !is_field_signed(header, name));
+        let mut stripped = Vec::with_capacity(content.len());
+        for field in split_fields(header) {
+            if names.iter().any(|name| field.has_name(name.as_bytes())) {
+                self.write_field(&field, &mut stripped);
+            } else {
+                stripped.extend_from_slice(field.whole);
+            }
+        }
+        stripped.extend_from_slice(body);
+        stripped
     }
 
     /// Copies an address field, and applies [`OwnHost::strip`] to its addresses.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use message::{Reply, ReplyParser};
 
 use super::error::SendmailError;
+use super::own_host::OwnHost;
 use crate::spool::SpoolEnvelope;
 
 /// Timeout for each read and write. The relay answers well within it even if its queue is down.
@@ -46,8 +47,29 @@ pub fn submit(
 
 impl Connection<'_> {
     fn send(&mut self, envelope: &SpoolEnvelope, content: &[u8]) -> Result<String, SendmailError> {
-        self.exchange(|_| Ok(()))?;
+        let greeting = self.exchange(|_| Ok(()))?;
         let extensions = self.command("EHLO localhost")?;
+        let sent = self.transact(&extensions, envelope, content);
+        // A refusal to relay shows that no RelayDomain permits the relay's own name, which then
+        // stands for its default domain.
+        if let Err(SendmailError::RecipientRefused(_, reply)) = &sent
+            && reply.enhanced == Reply::relay_denied().enhanced
+        {
+            let relay = OwnHost::with_name(greeting.text.split(' ').next().unwrap_or_default());
+            let local = relay.strip_envelope(envelope);
+            if local != *envelope && self.command("RSET").is_ok() {
+                return self.transact(&extensions, &local, &relay.strip_header(content));
+            }
+        }
+        sent
+    }
+
+    fn transact(
+        &mut self,
+        extensions: &Reply,
+        envelope: &SpoolEnvelope,
+        content: &[u8],
+    ) -> Result<String, SendmailError> {
         let offers = |keyword: &str| extensions.lines().any(|line| line == keyword);
         let mut mail = format!("MAIL FROM:<{}>", envelope.sender);
         let mut addresses = envelope.recipients.iter().map(|it| &it.address);

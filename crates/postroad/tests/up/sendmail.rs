@@ -235,3 +235,80 @@ fn without_a_spool_directory_the_exit_code_tells_the_outcome() {
     assert!(message.contains("From: =?utf-8?q?Zo=C3=AB?= <ann@example.com>\r\n"));
     assert!(message.ends_with("\r\n\r\n.\r\n..é\r\n"), "{message}");
 }
+
+#[test]
+fn local_mail_reaches_an_inbound_domain_without_permission_to_relay() {
+    for network in ["127.0.0.1/32", "192.0.2.0/24"] {
+        let machine = Machine::new();
+        machine.configure(network, "bob", "{}");
+        let fetched = "From: eve@far.example\nX-Postroad-Send-At: never\nSubject: fetched\n";
+        machine.succeed("sendmail -f eve@far.example bob@example.com", fetched);
+        let file = machine.spool_files().remove(0);
+        let stored = fs::read(&file).unwrap();
+        let relay = machine.env.start_relay(&[]);
+        let message = machine.next_message();
+        assert!(message.contains("From: eve@far.example\r\n"), "{message}");
+        machine.wait_for_mailq(|listed| listed == EMPTY);
+        assert!(relay.stop().success());
+
+        // After a crash before the removal of the file, this mail is not queued twice either.
+        fs::write(file, stored).unwrap();
+        let _relay = machine.env.start_relay(&[]);
+        machine.wait_for_mailq(|listed| listed == EMPTY);
+        machine.succeed("sendmail -f ann bob@example.com", "Subject: own\n");
+        let message = machine.next_message();
+        assert!(message.contains("Subject: own\r\n"), "{message}");
+        assert!(message.contains("<ann@") && message.contains("Message-ID: "));
+        machine.succeed("sendmail -f <> bob@example.com", "Subject: null\n");
+        assert!(machine.next_message().contains("Subject: null\r\n"));
+
+        machine.succeed("sendmail -f eve@far.example zed@far.example", "");
+        machine.wait_for_mailq(|listed| listed.contains("(550 5.7.1 "));
+    }
+}
+
+#[test]
+fn a_user_is_not_looked_for_in_the_domain_of_a_foreign_sender() {
+    let machine = Machine::new();
+    let _relay = machine.env.start_relay(&[]);
+    machine.succeed("sendmail -f eve@far.example bob", "To: bob\n");
+    let message = machine.next_message();
+    assert!(message.contains("To: bob@example.com\r\n"), "{message}");
+}
+
+#[test]
+fn the_name_of_the_relay_is_local_unless_it_is_declared() {
+    let mut machine = Machine::new();
+    let relay = machine.env.start_relay(&[]);
+    let text = "From: Ann <ann@relay.example>\nTo: bob@RELAY.example\n";
+    let session = format!(
+        "HELO x\nMAIL FROM:<ann@localhost>\nRCPT TO:<bob@relay.example>\nDATA\n{text}\n.\nQUIT\n"
+    );
+    let spool = machine.spool.clone();
+    for (spool, line, input) in [
+        (&*spool, "sendmail -t -f ann@relay.example", text),
+        (&*spool, "sendmail -bs", &session),
+        ("".as_ref(), "sendmail -t -f ann@relay.example", text),
+    ] {
+        machine.spool = spool.into();
+        machine.succeed(line, input);
+        let message = machine.next_message();
+        let fields = "\r\nFrom: Ann <ann@example.com>\r\nTo: bob@example.com\r\n";
+        assert!(message.contains(fields), "{line}: {message}");
+        assert!(message.contains("for <bob@example.com>"), "{message}");
+    }
+    assert!(relay.stop().success());
+
+    machine.spool = spool;
+    let declared = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: own}}\n\
+         spec: {{domain: relay.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}\n",
+        machine.hop.port
+    );
+    machine.env.write_resource_file("own", &declared);
+    let _relay = machine.env.start_relay(&[]);
+    machine.succeed("sendmail -f ann bob@relay.example", text);
+    let mut messages = std::iter::repeat_with(|| machine.next_message());
+    let message = messages.find(|it| it.contains("for <bob@relay.example>"));
+    assert!(message.unwrap().contains("<ann@relay.example>"));
+}

@@ -66,7 +66,7 @@ impl MailClient {
             listener: self.peer.listener.clone(),
             tls: self.tls.clone(),
             server_name: self.hostname.clone(),
-            is_submitter: transaction.is_submission,
+            is_submitter: transaction.is_submission || self.is_local(),
         };
         let mut incoming = appender.begin_message(envelope.into(), client, bytes_max);
         if let Some(send_at_ms) = transaction.requested_options.send_at_ms {

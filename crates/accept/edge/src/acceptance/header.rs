@@ -15,6 +15,9 @@ impl MailClient {
         incoming: &mut IncomingMessage,
         header: &mut RepairedHeader,
     ) -> Result<(), (Reply, RefusedPart, &'static str)> {
+        if self.is_local() {
+            self.complete_local_header(incoming, header);
+        }
         self.apply_rewriting(incoming, header).map_err(|refusal| {
             if refusal.reply == Reply::author_not_owned() {
                 (refusal.reply(), RefusedPart::Author, "author")

@@ -7,17 +7,19 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use bytes::{Bytes, BytesMut};
+use message::labels::Labels;
 use message::trace::ReceivedProtocol;
-use message::{
-    AddressError, Envelope, Mailbox, MessageDsnParams, RecipientDsnParams, Reply, ReversePath,
-};
-use policy::Refusal;
+use message::{Envelope, Mailbox, MessageDsnParams, RecipientDsnParams, Reply};
+use policy::{RecipientAdmission, Refusal};
 use smtp::server::SubmittedContent;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{IdempotencyKey, MailClient, MailTransaction, MessageOutcome};
+use crate::append_request::{StoredKey, StoredOptions};
 use crate::client::{PeerAddressOrigin, PeerInfo};
 use crate::node::EdgeNodeState;
+
+mod addresses;
 
 /// Bytes read and processed in one step.
 const READ_BYTES: usize = 64 << 10;
@@ -53,6 +55,8 @@ struct LocalTransaction<'a> {
     client: &'a MailClient,
     message: &'a LocalMessage,
     helo: String,
+    /// The queue's format can store an idempotency key.
+    stores_key: bool,
     transaction: MailTransaction,
     envelope: Envelope,
 }
@@ -78,7 +82,9 @@ impl LocalSubmitter {
         };
         let mut results = local.add_recipients().await;
         if results.iter().any(Result::is_ok) {
-            let key = idempotency_key(&message, &results);
+            let all = message.recipients.iter().zip(&results);
+            let accepted = all.filter(|(_, result)| result.is_ok());
+            let key = hash_key(&message, accepted.map(|((address, _), _)| &**address));
             let queued = local.queue(key, content).await;
             let accepted = results.iter_mut().filter(|result| result.is_ok());
             accepted.for_each(|result| result.clone_from(&queued));
@@ -87,37 +93,33 @@ impl LocalSubmitter {
     }
 }
 
+impl MailClient {
+    /// Returns true if the client is a user of this machine who ran `sendmail`.
+    pub(super) fn is_local(&self) -> bool {
+        self.peer.origin == PeerAddressOrigin::Local
+    }
+}
+
 impl<'a> LocalTransaction<'a> {
     async fn begin(
         client: &'a MailClient,
         message: &'a LocalMessage,
     ) -> Result<LocalTransaction<'a>, Reply> {
-        let catalog = client.require_catalog().map_err(|it| it.reply())?;
-        // The client must be allowed to submit mail, because only submitted mail has its header
-        // repaired and can have an idempotency key.
-        if !policy::is_submitter(&catalog, &client.policy_context()) {
-            let advice = "add 127.0.0.1/32 to outbound.networks of a RelayDomain";
-            return Err(Reply::relay_denied().with_detail(advice));
-        }
+        client.require_catalog().map_err(|it| it.reply())?;
         let bytes_max = client.node.settings().message_size;
         if message.content_bytes > bytes_max {
             return Err(Reply::too_large().with_detail(format!("the limit is {bytes_max} bytes")));
         }
         // The decisions below depend on the queue's format.
         let reached = client.wait_for_option_support().await;
-        reached.map_err(|refusal| refusal.reply)?;
-        let sender = match message.sender.as_str() {
-            "" => ReversePath::Null,
-            text => ReversePath::Mailbox(
-                parse_address(client, text, None)
-                    .map_err(|detail| Reply::bad_sender().with_detail(detail))?,
-            ),
-        };
+        let stores_key = reached.map_err(|refusal| refusal.reply)?;
+        let sender = client.local_sender(&message.sender)?;
         let transaction = client.begin_transaction(sender.clone(), 0);
         Ok(LocalTransaction {
             client,
             message,
             helo: format!("uid-{}.localhost", message.user_id),
+            stores_key,
             transaction: transaction.map_err(|refusal| refusal.reply)?,
             envelope: Envelope::new(sender),
         })
@@ -127,8 +129,8 @@ impl<'a> LocalTransaction<'a> {
         let (mut results, mut accepted) = (Vec::new(), HashSet::new());
         for (address, dsn) in &self.message.recipients {
             let sender = self.envelope.return_path.mailbox();
-            results.push(match parse_address(self.client, address, sender) {
-                Err(detail) => Err(Reply::bad_recipient().with_detail(detail)),
+            results.push(match self.client.local_recipient(address, sender) {
+                Err(reply) => Err(reply),
                 Ok(mailbox) if accepted.contains(&mailbox) => Ok(()),
                 Ok(mailbox) => {
                     let added = self.add_recipient(&mailbox, dsn).await;
@@ -156,7 +158,8 @@ impl<'a> LocalTransaction<'a> {
         let dsn = Some(dsn).filter(|_| stores_dsn).cloned();
         let (dsn, nothing) = (dsn.unwrap_or_default(), std::future::ready(()));
         let added = client.add_recipient(&mut self.transaction, mailbox, &dsn, &self.helo, nothing);
-        added.await.map_err(|refusal| refusal.reply)?;
+        let sender = self.envelope.return_path.mailbox();
+        (added.await).map_err(|refusal| client.with_relay_advice(refusal.reply, sender))?;
         self.envelope.recipients.push(mailbox.clone());
         if !dsn.is_empty() {
             self.envelope.recipient_dsn.insert(position, dsn);
@@ -166,7 +169,7 @@ impl<'a> LocalTransaction<'a> {
 
     async fn queue(
         mut self,
-        key: IdempotencyKey,
+        key: [u8; 32],
         mut input: impl AsyncRead + Unpin,
     ) -> Result<(), Reply> {
         let (client, transaction) = (self.client, &mut self.transaction);
@@ -180,11 +183,21 @@ impl<'a> LocalTransaction<'a> {
             utf8: envelope.smtputf8,
             ..ReceivedProtocol::default()
         };
-        transaction.requested_options.idempotency = Some(key);
         let bytes_max = client.node.settings().message_size;
         let (given, helo) = (envelope.clone(), &self.helo);
         let begun = client.begin_content(transaction, given, helo, protocol, appender, bytes_max);
         begun.map_err(|refusal| refusal.reply)?;
+        if transaction.owns_return_path {
+            transaction.requested_options.idempotency = Some(IdempotencyKey {
+                text: key.iter().map(|it| format!("{it:02x}")).collect(),
+                message_number: 0,
+                // An implicit key is overridden by a key in the header, and does not hold up mail
+                // during an upgrade.
+                is_implicit: true,
+            });
+        } else if let Some(incoming) = &mut transaction.incoming {
+            incoming.options = self.stores_key.then(|| options_with_key(key));
+        }
 
         let mut content = SubmittedContent::new(bytes_max);
         loop {
@@ -209,48 +222,31 @@ impl<'a> LocalTransaction<'a> {
     }
 }
 
-/// Why an address of a local message is unusable.
-#[derive(Debug, thiserror::Error)]
-enum LocalAddressError {
-    #[error(transparent)]
-    Invalid(#[from] AddressError),
-    #[error("{}", policy::NO_DEFAULT_DOMAIN)]
-    NoDefaultDomain,
-}
-
-/// Parses an address, and adds the default domain if it has none. `sender` is `None` when the
-/// address being parsed is the sender's.
-fn parse_address(
-    client: &MailClient,
-    text: &str,
-    sender: Option<&Mailbox>,
-) -> Result<Mailbox, LocalAddressError> {
-    match Mailbox::parse(text, true) {
-        Err(AddressError::NoDomain) => {
-            let domain = client.default_domain(sender);
-            let domain = domain.ok_or(LocalAddressError::NoDefaultDomain)?;
-            Ok(Mailbox::parse(&format!("{text}@{domain}"), true)?)
-        }
-        parsed => Ok(parsed?),
-    }
-}
-
-/// Derives a key from the message and its accepted recipients. A key for the message alone would
+/// Derives a key from the message and some of its recipients. A key for the message alone would
 /// drop a recipient that is accepted only at a later attempt.
-fn idempotency_key(message: &LocalMessage, results: &[Result<(), Reply>]) -> IdempotencyKey {
+fn hash_key<'a>(message: &LocalMessage, recipients: impl Iterator<Item = &'a str>) -> [u8; 32] {
     let mut context = digest::Context::new(&digest::SHA256);
     context.update(format!("{} {}", message.user_id, message.key).as_bytes());
-    for ((address, _), result) in message.recipients.iter().zip(results) {
-        if result.is_ok() {
-            context.update(format!("\n{address}").as_bytes());
-        }
+    for address in recipients {
+        context.update(format!("\n{address}").as_bytes());
     }
-    let hash = context.finish();
-    IdempotencyKey {
-        text: hash.as_ref().iter().map(|it| format!("{it:02x}")).collect(),
-        message_number: 0,
-        // An implicit key is overridden by a key in the header, and does not hold up mail during an
-        // upgrade.
-        is_implicit: true,
-    }
+    let mut hash = [0; 32];
+    hash.copy_from_slice(context.finish().as_ref());
+    hash
+}
+
+/// Returns the options that store `hash` as the key of mail that no tenant has submitted.
+fn options_with_key(hash: [u8; 32]) -> Box<StoredOptions> {
+    Box::new(StoredOptions {
+        tenant: RecipientAdmission::default().tenant,
+        labels: Labels::default(),
+        records_subject: false,
+        key: Some(StoredKey {
+            hash,
+            request_digest: Some(hash),
+            request_key: None,
+            is_implicit: true,
+        }),
+        send_at_ms: None,
+    })
 }
