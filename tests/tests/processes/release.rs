@@ -114,16 +114,23 @@ async fn send_to_each_edge(api: &ApiAccess) -> Result<Vec<LoadGenerator>> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the first release, which takes ten minutes once"]
 async fn first_release_upgrades_and_rolls_back_under_load() {
-    upgrade_and_roll_back_under_load("f4e3126").await;
+    upgrade_and_roll_back_under_load("f4e3126", 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the second release, which takes ten minutes once"]
 async fn second_release_upgrades_and_rolls_back_under_load() {
-    upgrade_and_roll_back_under_load("dca5622d").await;
+    upgrade_and_roll_back_under_load("dca5622d", 5).await;
 }
 
-async fn upgrade_and_roll_back_under_load(commit: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds the third release, which takes ten minutes once"]
+async fn third_release_upgrades_and_rolls_back_under_load() {
+    upgrade_and_roll_back_under_load("f4aed01e", 6).await;
+}
+
+/// `version` is the newest version of the state machine that the release of `commit` supports.
+async fn upgrade_and_roll_back_under_load(commit: &str, version: u32) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("first-release");
     let old = PathBuf::from(run(Command::new(script).arg(commit)).unwrap().trim());
     let new = program().unwrap();
@@ -181,7 +188,9 @@ async fn upgrade_and_roll_back_under_load(commit: &str) {
     let api = cluster.declare_api(new).unwrap();
     apply_resources(&cluster).await.unwrap();
     api.wait_until_listening().await.unwrap();
-    check_idempotency_key_is_refused(&api).await.unwrap();
+    if version < proto::version::SEND_OPTIONS {
+        check_idempotency_key_is_refused(&api).await.unwrap();
+    }
     wait_for_output(&cluster, &["upgrade", "finish"], "latest")
         .await
         .unwrap();

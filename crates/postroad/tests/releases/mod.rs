@@ -11,6 +11,8 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::world::{MockSmtpServer, TestEnv};
 
+mod version_6;
+
 /// The next hop address in the configuration stored in the fixture data directories.
 const NEXT_HOP_ADDRESS: &str = "127.0.0.1:24002";
 
@@ -53,16 +55,21 @@ pub fn verified_message_id(message: &[u8]) -> String {
     field("X-Id:")
 }
 
-fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmtpServer) {
-    let env = TestEnv::new(0);
+/// Unpacks the archive `name` of a release beside the data directory of `env`.
+fn unpack_fixture(release: u32, name: &str, env: &TestEnv) {
     let unpacked = Command::new("tar")
-        .arg("-xzf")
+        .args(["--no-same-owner", "-xzf"])
         .arg(fixture_path(release, &format!("{name}.tar.gz")))
         .arg("-C")
         .arg(env.data_dir().parent().unwrap())
         .stderr(Stdio::inherit())
         .status();
     assert!(unpacked.unwrap().success());
+}
+
+fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmtpServer) {
+    let env = TestEnv::new(0);
+    unpack_fixture(release, name, &env);
     std::fs::rename(env.data_dir().with_file_name(dir), env.data_dir()).unwrap();
 
     let up = env.start_relay_without_files();
@@ -91,8 +98,8 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
         pending.remove(&id);
         assert!(arrived.insert(id.clone()), "{id} came twice");
     }
-    if release == 2 {
-        assert_account_and_suppressions(&env);
+    if release >= 2 {
+        assert_account_and_suppressions(release, &env);
     }
     assert!(up.stop().success());
     // Messages whose senders got no reply may have arrived too. Drain them, so that the check of
@@ -100,7 +107,7 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
     while !sink.is_silent_for(Duration::from_millis(200)) {}
 }
 
-fn assert_account_and_suppressions(env: &TestEnv) {
+fn assert_account_and_suppressions(release: u32, env: &TestEnv) {
     let list = env.run_postroad(&["suppress", "list", "-o", "json"]);
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let entries = list["entries"].as_array().unwrap().iter();
@@ -110,7 +117,7 @@ fn assert_account_and_suppressions(env: &TestEnv) {
         ["gone1@else.test", "gone2@else.test", "gone3@else.test"]
     );
 
-    let password = std::fs::read_to_string(fixture_path(2, "password.txt")).unwrap();
+    let password = std::fs::read_to_string(fixture_path(release, "password.txt")).unwrap();
     // Check that the stored account can log in. The recipient's domain is paused or unknown, so
     // this message never reaches the mock next hop.
     let sent = env
@@ -128,7 +135,7 @@ fn assert_account_and_suppressions(env: &TestEnv) {
 #[test]
 fn data_of_each_release_opens_without_loss() {
     let sink = MockSmtpServer::with_listener(TcpListener::bind(NEXT_HOP_ADDRESS).unwrap());
-    for release in [1, 2] {
+    for release in [1, 2, 3] {
         assert_opens_without_loss(release, "up-stopped", "d1", &sink);
         assert_opens_without_loss(release, "up-killed", "d2", &sink);
     }

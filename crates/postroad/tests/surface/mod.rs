@@ -28,6 +28,7 @@ fn collect_from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::
     [
         include_str!("release-1.json"),
         include_str!("release-2.json"),
+        include_str!("release-3.json"),
     ]
     .into_iter()
     .flat_map(|list| part(serde_json::from_str(list).unwrap()))
