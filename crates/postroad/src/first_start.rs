@@ -10,6 +10,7 @@
 //!   delivery/          the journal
 //!   generated-config/  resources and login, if flags or variables replace -f
 //!   seal/              the key that encrypts DKIM keys and passwords sent to the delivery node
+//!   spools.json        the spool directories of `sendmail`, if any
 //!   tls/               the SMTP server certificate, unless --tls names one
 //! ```
 

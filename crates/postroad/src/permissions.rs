@@ -54,6 +54,7 @@ pub const UP_DATA_DIR: DataDirKind = DataDirKind {
         "pki",
         "queue-*",
         "seal",
+        "spools.json*",
         "tls",
         "up.json.new",
     ],

@@ -18,7 +18,7 @@ use crate::first_start::{self, DataDir, Node};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::spool::pickup::Pickup;
-use crate::{config_watch, console_command, health, settings, shutdown, telemetry};
+use crate::{config_watch, console_command, health, settings, shutdown, spool, telemetry};
 
 /// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
 /// disk is shared with other uses.
@@ -165,6 +165,9 @@ pub async fn start_roles(
     if let Some(dir) = &settings.spool.spool {
         let admin = local_queue_client(&data_dir, rpc::Role::Admin, &local)?;
         pickup = Some(Pickup::open(dir, Some(admin))?);
+    }
+    if let Err(error) = spool::known::update(&settings.data, settings.spool.spool.as_deref()) {
+        tracing::warn!(%error, "cannot record the spool directory in the data directory; set POSTROAD_SPOOL for `why` and `status`");
     }
     for config in (overrides.edges)(config) {
         let (catalog, pickup) = (at_edge.catalog.clone(), pickup.take());

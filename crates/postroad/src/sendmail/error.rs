@@ -40,6 +40,8 @@ pub enum SendmailError {
     TooManyRecipients,
     #[error("the message is larger than {} MiB and was not sent", MESSAGE_BYTES_MAX >> 20)]
     TooLarge,
+    #[error("the relay would refuse the message, so it was not sent: {0}")]
+    OverLimit(Reply),
     #[error("cannot read the message: {0}")]
     Input(io::Error),
     #[error(
@@ -65,6 +67,15 @@ pub enum SendmailError {
 }
 
 impl SendmailError {
+    /// Creates the error for content that exceeds one of the relay's limits.
+    pub fn over_limit(reply: Reply, bytes_max: u64) -> SendmailError {
+        SendmailError::OverLimit(if reply == Reply::too_large() {
+            reply.with_detail(format!("the limit is {bytes_max} bytes"))
+        } else {
+            reply
+        })
+    }
+
     pub fn exit_code(&self) -> u8 {
         use SendmailError::*;
         match self {
@@ -74,7 +85,7 @@ impl SendmailError {
             | NotOneSender
             | UnexpectedArgument(_)
             | NoRecipients => EX_USAGE,
-            InvalidAddress(..) | TooManyRecipients | TooLarge => EX_DATAERR,
+            InvalidAddress(..) | TooManyRecipients | TooLarge | OverLimit(_) => EX_DATAERR,
             RecipientRefused(_, reply) if reply.is_permanent() => EX_NOUSER,
             MessageRefused(reply) if reply.is_permanent() => EX_UNAVAILABLE,
             NoPickup(_) | Unavailable(_) => EX_UNAVAILABLE,

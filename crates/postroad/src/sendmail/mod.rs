@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use clap::{Args, FromArgMatches};
 use proto::v1::AdminAction;
+use smtp::server::SubmittedContent;
 
 mod compose;
 mod error;
@@ -24,7 +26,7 @@ mod user;
 
 use crate::failure::Failure;
 use crate::settings;
-use crate::spool::{Spool, SpoolEnvelope};
+use crate::spool::{PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
 use crate::{admin, out, role};
 use compose::InputMessage;
 use error::SendmailError;
@@ -33,9 +35,12 @@ use own_host::OwnHost;
 use user::LocalUser;
 
 /// The directories of the Debian packages.
-const PACKAGE_SPOOL_DIR: &str = "/var/spool/postroad";
 const PACKAGE_DATA_DIR: &str = "/var/lib/postroad";
 const PACKAGE_FILES_DIR: &str = "/etc/postroad";
+/// The link that makes this program the machine's `sendmail`.
+const SENDMAIL_LINK: &str = "/usr/sbin/sendmail";
+/// Bytes of content that are measured in one step, which bounds the size of their copy.
+const MEASURED_BYTES: usize = 64 << 10;
 /// Where `postroad up` and `postroad dev` listen by default.
 const DEFAULT_SERVER: &str = "127.0.0.1:2525";
 /// How long `-q` waits for the relay, which normally takes the request within a second.
@@ -70,7 +75,7 @@ pub fn run_if_selected() -> Option<ExitCode> {
 }
 
 fn run(options: Options) -> Result<(), SendmailError> {
-    let spool = find_spool();
+    let spool = find_spool(options.mode)?;
     let spool = spool.as_ref();
     match options.mode {
         Mode::Send => send(spool, &options),
@@ -80,8 +85,13 @@ fn run(options: Options) -> Result<(), SendmailError> {
                 let envelope = host.strip_envelope(envelope);
                 hand_over(spool, &envelope, &host.strip_header(content))
             };
-            smtp_input::serve(io::stdin().lock(), io::stdout().lock(), store)
-                .map_err(SendmailError::Input)
+            smtp_input::serve(
+                io::stdin().lock(),
+                io::stdout().lock(),
+                bytes_max(spool),
+                store,
+            )
+            .map_err(SendmailError::Input)
         }
         Mode::ListQueue => {
             let connection = queue_flags(&[])?;
@@ -99,12 +109,44 @@ fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// Returns the spool directory. An empty `POSTROAD_SPOOL` means that there is none.
-fn find_spool() -> Option<Spool> {
+/// Returns the spool directory. An empty `POSTROAD_SPOOL` means that there is none. A directory
+/// that no relay will read is only listed.
+fn find_spool(mode: Mode) -> Result<Option<Spool>, SendmailError> {
+    let needs_reader = matches!(mode, Mode::Send | Mode::Smtp | Mode::Flush);
     match std::env::var_os("POSTROAD_SPOOL") {
-        Some(dir) => (!dir.is_empty()).then(|| Spool::new(dir)),
-        None => Some(Spool::new(PACKAGE_SPOOL_DIR)).filter(|spool| spool.incoming_dir().exists()),
+        Some(dir) if dir.is_empty() => Ok(None),
+        Some(dir) if needs_reader && Spool::new(&dir).is_closed() => {
+            Err(SendmailError::NoPickup(dir.into()))
+        }
+        Some(dir) => Ok(Some(Spool::new(dir))),
+        None => {
+            let spool = Spool::new(PACKAGE_SPOOL_DIR);
+            let is_usable = !needs_reader || expects_reader(&spool, is_installed());
+            Ok((spool.incoming_dir().exists() && is_usable).then_some(spool))
+        }
     }
+}
+
+/// Returns true if a relay reads the default directory, or will when it starts. The directory alone
+/// proves nothing, because removing the package leaves it behind if it holds mail.
+fn expects_reader(spool: &Spool, is_installed: bool) -> bool {
+    spool.has_reader() || is_installed && !spool.is_closed()
+}
+
+/// Returns true if this program is set up as the machine's `sendmail`.
+fn is_installed() -> bool {
+    let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let (linked, own) = (
+        std::fs::canonicalize(SENDMAIL_LINK),
+        std::env::current_exe(),
+    );
+    program.ends_with("sendmail") || linked.is_ok_and(|linked| own.is_ok_and(|own| own == linked))
+}
+
+/// Returns the relay's size limit, as far as it is known here.
+fn bytes_max(spool: Option<&Spool>) -> u64 {
+    let published = spool.and_then(Spool::message_bytes_max);
+    published.unwrap_or(compose::MESSAGE_BYTES_MAX)
 }
 
 fn send(spool: Option<&Spool>, options: &Options) -> Result<(), SendmailError> {
@@ -143,6 +185,11 @@ fn hand_over(
         // The relay's reply ends with the queue ID.
         return Ok(reply.rsplit(' ').next().unwrap_or_default().to_owned());
     };
+    let mut measured = SubmittedContent::new(bytes_max(Some(spool)));
+    for piece in content.chunks(MEASURED_BYTES) {
+        let pushed = measured.push(Bytes::copy_from_slice(piece));
+        pushed.map_err(|reply| SendmailError::over_limit(reply, bytes_max(Some(spool))))?;
+    }
     match spool.store(envelope, content) {
         Ok(id) => Ok(id.to_string()),
         Err(error) => Err(SendmailError::Spool(spool.root().into(), error)),
@@ -190,4 +237,23 @@ fn block_on(command: impl Future<Output = Result<(), SendmailError>>) -> Result<
         .map_err(SendmailError::Unavailable)?
         .block_on(command)?;
     out::flush_stdout().map_err(SendmailError::Unavailable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spool::pickup::Pickup;
+
+    #[test]
+    fn a_leftover_default_directory_takes_mail_only_while_a_relay_reads_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::new(dir.path());
+        std::fs::create_dir(spool.incoming_dir()).unwrap();
+        assert!(expects_reader(&spool, true));
+        assert!(!expects_reader(&spool, false));
+        std::fs::create_dir(dir.path().join("closed")).unwrap();
+        assert!(!expects_reader(&spool, true));
+        let _relay = Pickup::open(dir.path(), None).unwrap();
+        assert!(expects_reader(&spool, false));
+    }
 }

@@ -7,7 +7,6 @@ use std::time::Instant;
 use message::{Domain, Envelope, Host, Mailbox, Reply, ReturnContent};
 use smtp::server::{Answer, Config, Output, Question, Session};
 
-use super::compose::MESSAGE_BYTES_MAX;
 use super::error::SendmailError;
 use crate::spool::{SpoolEnvelope, SpoolRecipient};
 
@@ -21,10 +20,11 @@ const READ_BYTES_MAX: u64 = 16 << 10;
 pub fn serve(
     mut input: impl BufRead,
     mut output: impl Write,
+    message_bytes_max: u64,
     mut hand_over: impl FnMut(&SpoolEnvelope, &[u8]) -> Result<String, SendmailError>,
 ) -> io::Result<()> {
     let mut config = Config::new(Host::Domain(Domain::localhost()));
-    config.message_bytes_max = MESSAGE_BYTES_MAX;
+    config.message_bytes_max = message_bytes_max;
     // Converting line endings would falsify the size of a chunk.
     config.disabled_extensions.push("CHUNKING");
     config.refuse_early_talkers = false;
@@ -77,7 +77,9 @@ pub fn serve(
 
 fn reply_for(error: SendmailError) -> Reply {
     match error {
-        SendmailError::MessageRefused(reply) | SendmailError::RecipientRefused(_, reply) => reply,
+        SendmailError::OverLimit(reply)
+        | SendmailError::MessageRefused(reply)
+        | SendmailError::RecipientRefused(_, reply) => reply,
         other => Reply::try_again().with_detail(other),
     }
 }
@@ -123,7 +125,7 @@ mod tests {
                 _ => Err(SendmailError::Input(io::ErrorKind::StorageFull.into())),
             }
         };
-        serve(input.as_bytes(), &mut output, hand_over).unwrap();
+        serve(input.as_bytes(), &mut output, 1000, hand_over).unwrap();
         let output = String::from_utf8(output).unwrap();
         let after_data: Vec<&str> = output.split("\r\n354 ").skip(1).collect();
         let code = |text: &str| text.lines().nth(1).map(|line| line[..3].to_owned());
@@ -151,7 +153,13 @@ mod tests {
                 count += 1;
                 Ok(String::new())
             };
-            serve([start, end].concat().as_bytes(), io::sink(), hand_over).unwrap();
+            serve(
+                [start, end].concat().as_bytes(),
+                io::sink(),
+                1000,
+                hand_over,
+            )
+            .unwrap();
             assert_eq!(count, expected, "{end:?}");
         }
     }

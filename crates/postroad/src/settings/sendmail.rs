@@ -22,7 +22,7 @@ Options of sendmail:
   -q          Retry waiting and refused mail now
 
 Environment:
-  POSTROAD_SPOOL   Spool directory [default: /var/spool/postroad, if it exists]
+  POSTROAD_SPOOL   Spool directory [default: /var/spool/postroad, if it is in use]
   POSTROAD_SERVER  SMTP server to use without a spool directory [default: 127.0.0.1:2525]
   POSTROAD_DATA    Data directory, for -bp and -q [default: /var/lib/postroad]
   POSTROAD_FILES   Configuration directory, for -bi [default: /etc/postroad]";

@@ -8,13 +8,16 @@
 //! status/        mode 0711   only the relay writes here
 //!   ID.NONCE     mode 0644   why a message is still there; only its readers know the nonce
 //! queue-size     mode 0644   the number of messages in the queue, for users who cannot ask it
+//! message-size   mode 0644   the relay's size limit in bytes, so that `sendmail` can fail at once
+//! reader         mode 0644   locked while a relay reads the directory
+//! closed/                    exists if no relay will read the directory again
 //! ```
 //!
 //! No program is setuid or setgid. A file gets the relay's group from the directory, and its owner
 //! identifies the user. Users may list `incoming`, because a directory must be readable to be
 //! fsynced, and so that `mailq` can count the mail of others.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -23,10 +26,13 @@ use std::time::{Duration, SystemTime};
 use message::Ulid;
 
 mod file;
+pub mod known;
 pub mod pickup;
 
 pub use file::{PickupStatus, SpoolEnvelope, SpoolFile, SpoolRecipient};
 
+/// The spool directory of the Debian package.
+pub const PACKAGE_SPOOL_DIR: &str = "/var/spool/postroad";
 /// Sticky, setgid and writable by all.
 const INCOMING_MODE: u32 = 0o3777;
 /// Others can open a file whose name they know, but cannot list the names.
@@ -34,6 +40,7 @@ const STATUS_MODE: u32 = 0o711;
 const ROOT_MODE: u32 = 0o755;
 const MESSAGE_MODE: u32 = 0o640;
 const PUBLIC_FILE_MODE: u32 = 0o644;
+const PRIVATE_FILE_MODE: u32 = 0o600;
 const UNFINISHED_PREFIX: &str = "new.";
 const FLUSH_PREFIX: &str = "flush.";
 /// Age at which an unfinished file counts as left behind by a crash. Writing one takes seconds.
@@ -84,12 +91,51 @@ impl Spool {
         self.root.join("queue-size")
     }
 
+    fn message_size_path(&self) -> PathBuf {
+        self.root.join("message-size")
+    }
+
+    fn reader_path(&self) -> PathBuf {
+        self.root.join("reader")
+    }
+
+    /// A directory, because the package's scripts can create one without following a link.
+    fn closed_path(&self) -> PathBuf {
+        self.root.join("closed")
+    }
+
+    /// Returns true if the relay that read this directory now runs without it.
+    pub fn is_closed(&self) -> bool {
+        self.closed_path().exists() && !self.has_reader()
+    }
+
+    fn close(&self) -> io::Result<()> {
+        fs::create_dir_all(self.closed_path())
+    }
+
+    /// Returns true if a running relay reads this directory.
+    pub fn has_reader(&self) -> bool {
+        let file = File::open(self.reader_path());
+        file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    }
+
+    /// Returns the lock that [`Spool::has_reader`] looks for. The file is new and private until it
+    /// is locked, so that no user can hold the lock first.
+    fn announce_reader(&self) -> io::Result<File> {
+        replace_file(&self.reader_path(), PRIVATE_FILE_MODE, b"")?;
+        let file = File::open(self.reader_path())?;
+        file.lock()?;
+        file.set_permissions(Permissions::from_mode(PUBLIC_FILE_MODE))?;
+        Ok(file)
+    }
+
     fn message_path(&self, id: Ulid) -> PathBuf {
         self.incoming_dir().join(id.to_string())
     }
 
-    /// Creates the directories and sets their modes. Returns a lock that keeps other relays out.
-    fn prepare_and_lock(&self) -> io::Result<File> {
+    /// Creates the directories and sets their modes. Returns a lock that keeps other relays out,
+    /// and one that users can see.
+    fn prepare_and_lock(&self) -> io::Result<[File; 2]> {
         if !self.root.exists() {
             fs::create_dir_all(&self.root)?;
             fs::set_permissions(&self.root, Permissions::from_mode(ROOT_MODE))?;
@@ -104,7 +150,8 @@ impl Spool {
         }
         let lock = File::open(self.status_dir())?;
         lock.try_lock()?;
-        Ok(lock)
+        let _ = fs::remove_dir(self.closed_path());
+        Ok([lock, self.announce_reader()?])
     }
 
     /// Stores a message durably and returns its ID. The relay never sees a partial file.
@@ -157,9 +204,10 @@ impl Spool {
         Ok(listing)
     }
 
-    /// Removes flush requests, abandoned files, and the status of messages that no longer exist.
-    /// What cannot be removed is tried again after the next listing.
+    /// Removes flush requests, abandoned files, the status of messages that no longer exist, and
+    /// the mark of a closed directory. What cannot be removed is tried again after the next listing.
     fn clean_up(&self, listing: &SpoolListing) {
+        let _ = fs::remove_dir(self.closed_path());
         let requests = listing.flush_requests.iter().map(|(path, _)| path);
         for path in requests.chain(&listing.abandoned) {
             let _ = fs::remove_file(path);
@@ -183,13 +231,25 @@ impl Spool {
 
     /// Returns the number of queued messages that the relay last published.
     pub fn queue_size(&self) -> Option<u64> {
-        let text = fs::read_to_string(self.queue_size_path()).ok()?;
-        text.trim().parse().ok()
+        read_number(&self.queue_size_path())
+    }
+
+    /// Returns the size limit that the relay last published.
+    pub fn message_bytes_max(&self) -> Option<u64> {
+        read_number(&self.message_size_path())
+    }
+
+    fn publish_message_bytes_max(&self, bytes: u64) -> io::Result<()> {
+        replace_public_file(&self.message_size_path(), format!("{bytes}\n").as_bytes())
     }
 
     fn publish_queue_size(&self, messages: u64) -> io::Result<()> {
         replace_public_file(&self.queue_size_path(), format!("{messages}\n").as_bytes())
     }
+}
+
+fn read_number(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 /// Accepts only the canonical spelling, so that an ID names one file.
@@ -198,14 +258,18 @@ fn parse_id(name: &str) -> Option<Ulid> {
     id.filter(|id| id.to_string() == name)
 }
 
-/// Replaces a file in a directory to which only the relay writes.
 fn replace_public_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_file(path, PUBLIC_FILE_MODE, content)
+}
+
+/// Replaces a file in a directory to which only the relay writes.
+fn replace_file(path: &Path, mode: u32, content: &[u8]) -> io::Result<()> {
     let unfinished = path.with_added_extension("new");
     match fs::remove_file(&unfinished) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    write_durably(&unfinished, path, PUBLIC_FILE_MODE, &[content])
+    write_durably(&unfinished, path, mode, &[content])
 }
 
 /// Writes a new file, renames it to `path` in the same directory, and fsyncs both.

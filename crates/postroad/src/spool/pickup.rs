@@ -45,7 +45,7 @@ const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// A spool directory that this process has locked.
 pub struct Pickup {
     spool: Spool,
-    _lock: File,
+    _locks: [File; 2],
     /// An admin client, if the process has one.
     queue: Option<QueueClient>,
 }
@@ -92,7 +92,7 @@ impl Pickup {
     /// Prepares and locks the directory. With `queue`, the queue's size is published in it.
     pub fn open(dir: &Path, queue: Option<QueueClient>) -> Result<Pickup, Failure> {
         let spool = Spool::new(dir);
-        let lock = spool.prepare_and_lock().map_err(|error| {
+        let locks = spool.prepare_and_lock().map_err(|error| {
             let dir = dir.display();
             Failure::Failed(if error.kind() == ErrorKind::WouldBlock {
                 format!("another relay uses the spool directory {dir}; stop it, or change --spool")
@@ -105,7 +105,7 @@ impl Pickup {
         })?;
         Ok(Pickup {
             spool,
-            _lock: lock,
+            _locks: locks,
             queue,
         })
     }
@@ -159,6 +159,7 @@ async fn watch(worker: Arc<Worker>, mut catalog: CatalogReceiver, tasks: &mut Jo
     let mut users: HashMap<u32, UserMail> = HashMap::new();
     let mut listed: Option<(Option<SystemTime>, Instant)> = None;
     let errors = LogLimiter::new(ERROR_LOG_INTERVAL);
+    let mut published_bytes_max = None;
     loop {
         while let Some(finished) = tasks.try_join_next() {
             if let Ok((owner, retries)) = finished {
@@ -170,6 +171,13 @@ async fn watch(worker: Arc<Worker>, mut catalog: CatalogReceiver, tasks: &mut Jo
             catalog.mark_unchanged();
             users.values_mut().for_each(|user| user.is_flushed = true);
             listed = None;
+        }
+        let bytes_max = worker.submitter.message_bytes_max();
+        if published_bytes_max != Some(bytes_max) {
+            let spool = worker.spool.clone();
+            // Without this file, the relay still enforces the limit itself.
+            let written = blocking(move || spool.publish_message_bytes_max(bytes_max)).await;
+            published_bytes_max = written.ok().map(|()| bytes_max);
         }
         let began = Instant::now();
         let metadata = tokio::fs::metadata(worker.spool.incoming_dir()).await;

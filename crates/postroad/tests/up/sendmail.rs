@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::http_api::wait_until;
 use crate::world::{MockSmtpServer, TestEnv};
 
 const EMPTY: &str = "Mail queue is empty\n";
@@ -47,6 +48,14 @@ impl Machine {
             self.hop.port
         );
         self.env.write_resource_file("domain", &yaml);
+    }
+
+    fn declare_edge_pool(&self, spec: &str) {
+        let yaml = format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
+             spec: {{{spec}}}\n"
+        );
+        self.env.write_resource_file("edge", &yaml);
     }
 
     /// Runs the program under the name of the line's first word.
@@ -311,4 +320,44 @@ fn the_name_of_the_relay_is_local_unless_it_is_declared() {
     let mut messages = std::iter::repeat_with(|| machine.next_message());
     let message = messages.find(|it| it.contains("for <bob@relay.example>"));
     assert!(message.unwrap().contains("<ann@relay.example>"));
+}
+
+#[test]
+fn a_message_over_a_limit_fails_at_once() {
+    let machine = Machine::new();
+    machine.declare_edge_pool("limits: {messageSize: 1Mi}");
+    let relay = machine.env.start_relay(&[]);
+    wait_until(|| machine.spool.join("message-size").exists());
+    assert!(relay.stop().success());
+    for (content, code) in [
+        ("text\n".repeat(200_000), "552 5.3.4"),
+        ("X-Padding: 0123456789\n".repeat(15_000), "552 5.3.4"),
+        ("Received: by x\n".repeat(101), "554 5.4.6"),
+    ] {
+        let output = machine.run("sendmail bob", &content);
+        assert_eq!(output.status.code(), Some(65), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(code));
+        let session = format!("HELO x\nMAIL FROM:<ann>\nRCPT TO:<bob>\nDATA\n{content}.\nQUIT\n");
+        let replies = machine.succeed("sendmail -bs", &session);
+        assert!(replies.contains(code), "{replies}");
+    }
+    assert!(machine.spool_files().is_empty());
+}
+
+#[test]
+fn a_directory_that_the_relay_no_longer_reads_takes_no_mail() {
+    let mut machine = Machine::new();
+    assert!(machine.env.start_relay(&[]).stop().success());
+    machine.succeed("sendmail -f ann bob", "Subject: left\n");
+    let variables = std::mem::take(&mut machine.env.env);
+    let relay = machine.env.start_relay(&[]);
+    assert_eq!(machine.run("sendmail bob", "").status.code(), Some(69));
+    assert!(machine.succeed("mailq", "").ends_with(" in 1 Request.\n"));
+    assert!(relay.stop().success());
+
+    machine.env.env = variables;
+    let relay = machine.env.start_relay(&[]);
+    assert!(machine.next_message().contains("Subject: left"));
+    assert!(relay.stop().success());
+    machine.succeed("sendmail bob", "");
 }

@@ -62,6 +62,11 @@ struct LocalTransaction<'a> {
 }
 
 impl LocalSubmitter {
+    /// Returns the size of the largest message that the node accepts.
+    pub fn message_bytes_max(&self) -> u64 {
+        self.node.settings().message_size
+    }
+
     /// Returns for each recipient whether the message is queued, or else the refusal. An unknown
     /// outcome counts as a temporary refusal.
     pub async fn submit(
