@@ -77,7 +77,7 @@ pub const GAUGES: &[Metric] = &[
     (
         "postroad_spool_messages",
         &[("state", "`waiting`, `refused`")],
-        "Messages from `sendmail` in the spool directory (`--spool`). `refused`: the relay does not accept them, and retries only after `sendmail -q` or a configuration change. `mailq` shows the reason.",
+        "Messages from `sendmail` in the spool directory (`--spool`). `refused`: the relay does not accept them, and retries only after `sendmail -q` or a configuration change, until it gives up. `mailq` shows the reason.",
     ),
     ("process_open_fds", &[], "Open file descriptors."),
     (

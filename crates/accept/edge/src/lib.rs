@@ -73,7 +73,7 @@ mod shard_runs;
 mod tls;
 
 pub use crate::http::HttpApi;
-pub use acceptance::{LocalMessage, LocalSubmitter, StoredSrsKey};
+pub use acceptance::{GiveUpError, LocalMessage, LocalSubmitter, StoredSrsKey};
 pub use append::CHUNK_BYTES_MAX;
 pub use certificates::{CERTIFICATE_PAIRS_MAX, CertificateError, Certificates};
 pub use chunk_sizes::CHUNKS_PER_MESSAGE_MAX;

@@ -125,6 +125,14 @@ struct QueuedCopy {
     is_archived: bool,
 }
 
+impl From<Vec<QueuedRecipient>> for QueuedRecipients {
+    /// Takes recipients as they are, without looking for duplicates.
+    fn from(queued: Vec<QueuedRecipient>) -> QueuedRecipients {
+        let index = None;
+        QueuedRecipients { queued, index }
+    }
+}
+
 impl Deref for QueuedRecipients {
     type Target = [QueuedRecipient];
 

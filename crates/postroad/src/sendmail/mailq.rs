@@ -11,7 +11,7 @@ use super::error::SendmailError;
 use crate::admin::{self, item};
 use crate::failure::Failure;
 use crate::settings::Connection;
-use crate::spool::{Spool, SpoolEntry, SpoolFile};
+use crate::spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 
 /// Maximum queue items listed, which bounds time and memory. The last line counts all messages.
 const ITEMS_LISTED_MAX: usize = 100_000;
@@ -67,7 +67,7 @@ impl Listing {
         let mut message = ListedMessage {
             id: entry.id.to_string(),
             bytes: entry.bytes,
-            arrived_ms: entry.id.timestamp_ms(),
+            arrived_ms: entry.arrived_ms,
             ..ListedMessage::default()
         };
         match SpoolFile::open(spool, entry) {
@@ -76,8 +76,7 @@ impl Listing {
                 message.bytes = file.content_bytes;
                 message.sender.clone_from(&file.envelope.sender);
                 for (position, recipient) in file.pending_recipients() {
-                    let reason = file.status.replies.get(&position).cloned();
-                    let group = message.recipients.entry(reason.unwrap_or_default());
+                    let group = message.recipients.entry(file.status.describe(position));
                     group.or_default().push(recipient.address.clone());
                 }
             }
@@ -90,7 +89,8 @@ impl Listing {
             Err(error) => {
                 message.mark = "!";
                 message.sender = format!("uid-{}", entry.owner);
-                message.recipients.insert(error.to_string(), Vec::new());
+                let reason = PickupStatus::describe_unreadable(spool, entry.id, &error);
+                message.recipients.insert(reason, Vec::new());
             }
         }
         self.messages.push(message);

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Spool, SpoolEntry, replace_public_file};
 
 const FORMAT_VERSION: u32 = 1;
+/// Takes the place of the nonce in the name of a status file if the nonce cannot be read.
+const UNREADABLE_SUFFIX: &str = "unread";
 /// Maximum bytes of the first line: room for [`SpoolEnvelope::RECIPIENTS_MAX`] addresses of the
 /// greatest length.
 const FIRST_LINE_BYTES_MAX: u64 = 8 << 20;
@@ -55,11 +57,18 @@ struct FirstLine {
 /// their position in the envelope.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PickupStatus {
+    /// The recipients that the queue has taken, to deliver to them or to bounce them.
     pub queued: BTreeSet<usize>,
     /// The last reply for each recipient that is not queued.
     pub replies: BTreeMap<usize, String>,
     /// All these replies are permanent, so the relay does not retry by itself.
     pub is_refused: bool,
+    /// When the relay next gives up on a recipient, in Unix milliseconds.
+    #[serde(default)]
+    pub give_up_ms: Option<u64>,
+    /// What keeps the message here apart from the replies, or empty.
+    #[serde(default)]
+    pub note: String,
 }
 
 /// An open message file.
@@ -69,6 +78,7 @@ pub struct SpoolFile {
     pub status: PickupStatus,
     /// Positioned at the start of the content.
     pub content: File,
+    pub content_offset: u64,
     pub content_bytes: u64,
     /// Unique to this message, and unknown to other users.
     pub secret_name: String,
@@ -132,7 +142,7 @@ impl SpoolFile {
     /// because it may be a link to a file that only the relay can read.
     pub fn open(spool: &Spool, entry: SpoolEntry) -> io::Result<SpoolFile> {
         let invalid = || {
-            let text = "the file was not written by this version of sendmail; remove it";
+            let text = "the file was not written by this version of sendmail";
             io::Error::new(ErrorKind::InvalidData, text)
         };
         // The owner may have replaced the file with a link or a FIFO since it was listed.
@@ -153,14 +163,18 @@ impl SpoolFile {
         let start = content.seek(SeekFrom::Start(line.len() as u64))?;
         let secret_name = format!("{}.{:032x}", entry.id, first.nonce);
         let status = match fs::read(status_path(spool, &secret_name)) {
-            Ok(text) => serde_json::from_slice(&text)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => PickupStatus::default(),
+            // Without its status, some recipients may get the message twice, but none loses it.
+            Ok(text) => serde_json::from_slice(&text).unwrap_or_default(),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                PickupStatus::of_unreadable(spool, entry.id)
+            }
             Err(error) => return Err(error),
         };
         Ok(SpoolFile {
             envelope: first.envelope,
             status,
             content,
+            content_offset: start,
             content_bytes: metadata.len().saturating_sub(start),
             secret_name,
         })
@@ -174,6 +188,35 @@ impl SpoolFile {
 }
 
 impl PickupStatus {
+    /// Returns what the relay has recorded about a file that it could not read, if anything.
+    fn of_unreadable(spool: &Spool, id: Ulid) -> PickupStatus {
+        let text = fs::read(status_path(spool, &format!("{id}.{UNREADABLE_SUFFIX}")));
+        serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default()
+    }
+
+    pub(super) fn store_for_unreadable(&self, spool: &Spool, id: Ulid) -> io::Result<()> {
+        self.store(spool, &format!("{id}.{UNREADABLE_SUFFIX}"))
+    }
+
+    /// Says why the recipient at `position` waits and until when, or nothing if it is untried.
+    pub fn describe(&self, position: usize) -> String {
+        let time = self.give_up_ms.map(events::text::format_time);
+        let time = time.map(|time| format!("the relay gives up at {time}"));
+        let note = Some(&self.note).filter(|note| !note.is_empty());
+        let parts = [self.replies.get(&position), note, time.as_ref()];
+        Vec::from_iter(parts.into_iter().flatten().map(String::as_str)).join("; ")
+    }
+
+    /// Says why a file waits that [`SpoolFile::open`] has failed on with `error`.
+    pub fn describe_unreadable(spool: &Spool, id: Ulid, error: &io::Error) -> String {
+        let text = PickupStatus::of_unreadable(spool, id).describe(0);
+        if text.is_empty() {
+            error.to_string()
+        } else {
+            text
+        }
+    }
+
     pub(super) fn store(&self, spool: &Spool, secret_name: &str) -> io::Result<()> {
         replace_public_file(&status_path(spool, secret_name), &serde_json::to_vec(self)?)
     }

@@ -7,6 +7,7 @@
 //!   flush.RANDOM             a request of `sendmail -q`
 //! status/        mode 0711   only the relay writes here
 //!   ID.NONCE     mode 0644   why a message is still there; only its readers know the nonce
+//!   ID.unread    mode 0644   the same, for a file that the relay cannot read
 //! queue-size     mode 0644   the number of messages in the queue, for users who cannot ask it
 //! message-size   mode 0644   the relay's size limit in bytes, so that `sendmail` can fail at once
 //! reader         mode 0644   locked while a relay reads the directory
@@ -25,6 +26,7 @@ use std::time::{Duration, SystemTime};
 
 use message::Ulid;
 
+mod attempt;
 mod file;
 pub mod known;
 pub mod pickup;
@@ -58,6 +60,8 @@ pub struct SpoolEntry {
     pub id: Ulid,
     pub owner: u32,
     pub bytes: u64,
+    /// When it was stored, in Unix milliseconds.
+    pub arrived_ms: u64,
 }
 
 /// The regular files in `incoming` that have a known form of name. Anything else is ignored.
@@ -190,7 +194,15 @@ impl Spool {
             }
             let (owner, bytes) = (metadata.uid(), metadata.len());
             if let Some(id) = parse_id(&name) {
-                listing.messages.push(SpoolEntry { id, owner, bytes });
+                // A name from the future must not keep a file for ever.
+                let modified_s = u64::try_from(metadata.mtime()).unwrap_or_default();
+                let arrived_ms = id.timestamp_ms().min(modified_s.saturating_mul(1000));
+                listing.messages.push(SpoolEntry {
+                    id,
+                    owner,
+                    bytes,
+                    arrived_ms,
+                });
             } else if name.starts_with(FLUSH_PREFIX) {
                 listing.flush_requests.push((entry.path(), owner));
             } else if name.starts_with(UNFINISHED_PREFIX) {

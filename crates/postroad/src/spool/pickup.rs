@@ -1,24 +1,27 @@
 //! Moves mail from the spool directory into the queue.
 //!
 //! Each user's messages are submitted one at a time, oldest first, and users take turns. A file is
-//! removed only after all its recipients are queued. An idempotency key covers a crash in between.
+//! removed only after all its recipients are queued, for delivery or for a bounce. An idempotency key
+//! covers a crash in between.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use edge::{LocalMessage, LocalSubmitter};
+use edge::LocalSubmitter;
 use message::Ulid;
 use rpc::QueueClient;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use util::LogLimiter;
+use util::clock::unix_ms;
 
-use super::{PickupStatus, Spool, SpoolEntry, SpoolFile, SpoolListing};
+use super::attempt::{Attempt, Outcome, blocking};
+use super::{Spool, SpoolEntry, SpoolListing};
 use crate::config_watch::CatalogReceiver;
 use crate::failure::Failure;
 
@@ -50,13 +53,14 @@ pub struct Pickup {
     queue: Option<QueueClient>,
 }
 
-/// When a message that stayed in the spool is tried again.
+/// When a message that stayed in the spool is tried again, apart from `sendmail -q` and
+/// configuration changes.
 #[derive(Clone, Copy, Debug)]
-enum Retry {
-    /// At this time, which is this long after the last attempt.
-    At(Instant, Duration),
-    /// After `sendmail -q` or a configuration change.
-    OnRequest,
+struct Retry {
+    /// At this time, which is this long after the last attempt. `None` for refused mail.
+    next: Option<(Instant, Duration)>,
+    /// For a last attempt, in Unix milliseconds.
+    give_up_ms: Option<u64>,
 }
 
 /// The state of one user's mail.
@@ -74,18 +78,10 @@ struct UserMail {
 struct Worker {
     spool: Spool,
     submitter: LocalSubmitter,
+    catalog: CatalogReceiver,
     /// Tokio's semaphore is fair, which makes users take turns.
     turns: Semaphore,
     stop: CancellationToken,
-}
-
-/// The result of one attempt at a message.
-enum Attempt {
-    Finished,
-    /// Some recipients were queued, and others are worth another attempt.
-    Progressed,
-    Deferred,
-    Refused,
 }
 
 impl Pickup {
@@ -120,6 +116,7 @@ impl Pickup {
         let worker = Arc::new(Worker {
             spool: self.spool.clone(),
             submitter,
+            catalog: catalog.clone(),
             turns: Semaphore::new(CONCURRENT_MESSAGES_MAX),
             stop: stop.clone(),
         });
@@ -216,7 +213,7 @@ fn start_due_mail(
     for (owner, entries) in by_owner {
         let user = users.entry(owner).or_default();
         user.is_flushed |= flushes_all || flushing.contains(&owner);
-        let due = user.take_due(entries, Instant::now());
+        let due = user.take_due(entries, Instant::now(), unix_ms());
         if !due.is_empty() {
             user.is_busy = true;
             let retries = std::mem::take(&mut user.retries);
@@ -231,7 +228,12 @@ fn start_due_mail(
 
 impl UserMail {
     /// Returns which of the user's messages to try now, and forgets those that are gone.
-    fn take_due(&mut self, mut entries: Vec<SpoolEntry>, now: Instant) -> Vec<SpoolEntry> {
+    fn take_due(
+        &mut self,
+        mut entries: Vec<SpoolEntry>,
+        now: Instant,
+        now_ms: u64,
+    ) -> Vec<SpoolEntry> {
         if self.is_busy {
             return Vec::new();
         }
@@ -239,10 +241,11 @@ impl UserMail {
         self.retries.retain(|id, _| exists(id));
         self.count_refused();
         if !std::mem::take(&mut self.is_flushed) {
-            entries.retain(|entry| match self.retries.get(&entry.id) {
-                None => true,
-                Some(Retry::At(due, _)) => *due <= now,
-                Some(Retry::OnRequest) => false,
+            entries.retain(|entry| {
+                self.retries.get(&entry.id).is_none_or(|retry| {
+                    retry.next.is_some_and(|(due, _)| due <= now)
+                        || retry.give_up_ms.is_some_and(|at_ms| at_ms <= now_ms)
+                })
             });
         }
         entries
@@ -253,7 +256,7 @@ impl UserMail {
     }
 
     fn count_refused(&mut self) {
-        let is_refused = |retry: &&Retry| matches!(retry, Retry::OnRequest);
+        let is_refused = |retry: &&Retry| retry.next.is_none();
         self.refused_count = self.retries.values().filter(is_refused).count();
     }
 }
@@ -270,99 +273,27 @@ impl Worker {
             if self.stop.is_cancelled() {
                 break;
             }
-            let attempt = self.submit(entry).await;
-            let attempt = attempt.unwrap_or_else(|error| attempt_after_error(entry, &error));
-            let after = |delay| Retry::At(Instant::now() + delay, delay);
-            let retry = match (attempt, retries.remove(&entry.id)) {
-                (Attempt::Finished, _) => continue,
-                (Attempt::Refused, _) => Retry::OnRequest,
-                (Attempt::Deferred, Some(Retry::At(_, delay))) => {
-                    after(RETRY_DELAY_MAX.min(delay * 2))
-                }
-                (Attempt::Deferred | Attempt::Progressed, _) => after(RETRY_DELAY_MIN),
+            let before = retries.remove(&entry.id);
+            let catalog = self.catalog.borrow().clone().unwrap_or_default();
+            let attempt = Attempt {
+                spool: &self.spool,
+                submitter: &self.submitter,
+                entry,
+                lifetime: catalog.retry_schedule().give_up_after,
+                is_retry: before.is_some(),
             };
-            retries.insert(entry.id, retry);
+            let (outcome, give_up_ms) = attempt.run().await;
+            let delay = match (outcome, before.and_then(|before| before.next)) {
+                (Outcome::Finished, _) => continue,
+                (Outcome::Refused, _) => None,
+                (Outcome::Deferred, Some((_, delay))) => Some(RETRY_DELAY_MAX.min(delay * 2)),
+                (Outcome::Deferred | Outcome::Progressed, _) => Some(RETRY_DELAY_MIN),
+            };
+            let next = delay.map(|delay| (Instant::now() + delay, delay));
+            retries.insert(entry.id, Retry { next, give_up_ms });
         }
         (owner, retries)
     }
-
-    async fn submit(&self, entry: SpoolEntry) -> io::Result<Attempt> {
-        let spool = self.spool.clone();
-        let file = blocking(move || SpoolFile::open(&spool, entry)).await?;
-        let pending = file.pending_recipients();
-        let (positions, recipients): (Vec<usize>, Vec<_>) = pending
-            .map(|(position, it)| (position, (it.address.clone(), it.dsn())))
-            .unzip();
-        let message = LocalMessage {
-            user_id: entry.owner,
-            key: file.secret_name.clone(),
-            sender: file.envelope.sender.clone(),
-            dsn: file.envelope.dsn(),
-            recipients,
-            content_bytes: file.content_bytes,
-        };
-        let content = tokio::fs::File::from_std(file.content);
-        let results = self.submitter.submit(message, content).await;
-
-        let mut status = PickupStatus {
-            queued: file.status.queued.clone(),
-            is_refused: true,
-            ..PickupStatus::default()
-        };
-        let mut code = 0;
-        for (position, result) in positions.into_iter().zip(results) {
-            match result {
-                Ok(()) => drop(status.queued.insert(position)),
-                Err(reply) => {
-                    code = reply.code;
-                    status.is_refused &= reply.is_permanent();
-                    status.replies.insert(position, reply.to_string());
-                }
-            }
-        }
-        let spool = self.spool.clone();
-        if status.replies.is_empty() {
-            blocking(move || spool.remove(entry.id)).await?;
-            return Ok(Attempt::Finished);
-        }
-        let attempt = if status.is_refused {
-            Attempt::Refused
-        } else if status.queued.len() > file.status.queued.len() {
-            Attempt::Progressed
-        } else {
-            Attempt::Deferred
-        };
-        if status != file.status {
-            // The reply can contain an address, which the edge logs as `--log-addresses` says.
-            let (id, uid, recipients) = (entry.id, entry.owner, status.replies.len());
-            if status.is_refused {
-                tracing::warn!(%id, uid, recipients, code, "mail from sendmail was refused and stays in the spool directory; `mailq` shows why");
-            } else {
-                tracing::info!(%id, uid, recipients, code, "mail from sendmail was deferred");
-            }
-            blocking(move || status.store(&spool, &file.secret_name)).await?;
-        }
-        Ok(attempt)
-    }
-}
-
-fn attempt_after_error(entry: SpoolEntry, error: &io::Error) -> Attempt {
-    let attempt = match error.kind() {
-        ErrorKind::InvalidData | ErrorKind::PermissionDenied => Attempt::Refused,
-        _ => Attempt::Deferred,
-    };
-    // A user may remove a message at any time.
-    if error.kind() != ErrorKind::NotFound {
-        let (id, uid) = (entry.id, entry.owner);
-        tracing::warn!(%id, uid, %error, "cannot process a file in the spool directory");
-    }
-    attempt
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    spawn_blocking(work).await?
 }
 
 #[cfg(test)]
@@ -375,21 +306,32 @@ mod tests {
             id: Ulid(id),
             owner: 1000,
             bytes: 0,
+            arrived_ms: 0,
         };
         let now = Instant::now();
         let mut user = UserMail::default();
+        let retry = |next| Retry {
+            next,
+            give_up_ms: Some(1),
+        };
         user.finish(HashMap::from([
-            (Ulid(1), Retry::OnRequest),
-            (Ulid(2), Retry::At(now + RETRY_DELAY_MIN, RETRY_DELAY_MIN)),
-            (Ulid(9), Retry::OnRequest),
+            (Ulid(1), retry(None)),
+            (
+                Ulid(2),
+                retry(Some((now + RETRY_DELAY_MIN, RETRY_DELAY_MIN))),
+            ),
+            (Ulid(9), retry(None)),
         ]));
         let due = |user: &mut UserMail, at| -> Vec<u128> {
-            let due = user.take_due([1, 2, 3].map(entry).into(), at);
+            let due = user.take_due([1, 2, 3].map(entry).into(), at, 0);
             due.iter().map(|entry| entry.id.0).collect()
         };
         assert_eq!(due(&mut user, now), [3]);
         assert_eq!(user.refused_count, 1);
         assert_eq!(due(&mut user, now + RETRY_DELAY_MIN), [2, 3]);
+
+        let at_give_up_time = user.take_due([1, 2].map(entry).into(), now, 1);
+        assert_eq!(at_give_up_time.len(), 2);
 
         // A flush that arrives during an attempt applies to the next one.
         (user.is_busy, user.is_flushed) = (true, true);

@@ -6,11 +6,12 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::http_api::wait_until;
 use crate::world::{MockSmtpServer, TestEnv};
 
+const HOUR: Duration = Duration::from_secs(3600);
 const EMPTY: &str = "Mail queue is empty\n";
 
 /// A relay for example.com, whose next hop is `hop`.
@@ -103,6 +104,20 @@ impl Machine {
         String::from_utf8(self.hop.next_message()).unwrap()
     }
 
+    /// Makes all files in the spool directory this old.
+    fn set_age(&self, age: Duration) {
+        for path in self.spool_files() {
+            let file = fs::File::open(path).unwrap();
+            file.set_modified(SystemTime::now() - age).unwrap();
+        }
+    }
+
+    fn postroad(&self, arguments: &[&str]) -> String {
+        let output = self.env.run_postroad(arguments);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
     fn spool_files(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.spool.join("incoming")).unwrap();
         entries.map(|entry| entry.unwrap().path()).collect()
@@ -187,17 +202,20 @@ fn refused_mail_is_kept_until_the_configuration_accepts_it() {
 #[test]
 fn local_addresses_get_the_default_domain_and_an_invalid_one_stops_only_itself() {
     let machine = Machine::new();
+    machine.configure("127.0.0.1/32", "ann, bob", "{}");
     let _relay = machine.env.start_relay(&[]);
     let text = "From: Ann <ann@localhost>\nTo: bob@localhost\nCc: carol@@example.com\n";
     machine.succeed("sendmail -t -f ann@localhost", text);
-    let message = machine.next_message();
+    let mut messages = [machine.next_message(), machine.next_message()];
+    messages.sort_by_key(|message| message.contains("multipart/report"));
+    let [message, bounce] = messages;
     let fields = "\r\nFrom: Ann <ann@example.com>\r\nTo: bob@example.com\r\n";
     assert!(message.contains(fields), "{message}");
-    let listed = machine.wait_for_mailq(|listed| !listed.contains("bob"));
     assert!(
-        listed.contains("\n(5") && listed.contains("carol@@"),
-        "{listed}"
+        bounce.contains("\"carol@@example.com\"@") && bounce.contains("Status: 5.1.3"),
+        "{bounce}"
     );
+    machine.wait_for_mailq(|listed| listed == EMPTY);
 }
 
 #[test]
@@ -207,7 +225,8 @@ fn files_that_sendmail_did_not_write_are_never_sent() {
     let (file, incoming) = (&machine.spool_files()[0], machine.spool.join("incoming"));
     let outside = machine.env.dir.path().join("outside");
     fs::rename(file, &outside).unwrap();
-    let named = |digit: u8| incoming.join(format!("{digit:026}"));
+    let time = &file.file_name().unwrap().to_str().unwrap()[..10];
+    let named = |digit: u8| incoming.join(format!("{time}{digit:016}"));
     symlink(&outside, file).unwrap();
     fs::hard_link(&outside, named(1)).unwrap();
     fs::write(named(2), "not an envelope\n").unwrap();
@@ -360,4 +379,142 @@ fn a_directory_that_the_relay_no_longer_reads_takes_no_mail() {
     assert!(machine.next_message().contains("Subject: left"));
     assert!(relay.stop().success());
     machine.succeed("sendmail bob", "");
+}
+
+#[test]
+fn refused_recipients_bounce_after_an_hour() {
+    let machine = Machine::new();
+    machine.configure("127.0.0.1/32", "bob", "{entries: [{name: ann, to: [bob]}]}");
+    let text = "Subject: partly\nBcc: hidden\n\nthe body\n";
+    machine.succeed("sendmail -f ann -V order-7 bob carol", text);
+    machine.set_age(HOUR / 2);
+    let _relay = machine.env.start_relay(&[]);
+    assert!(machine.next_message().contains("the body"));
+    machine.wait_for_mailq(|listed| listed.contains("no such recipient; the relay gives up at "));
+
+    machine.set_age(HOUR);
+    machine.succeed("sendmail -q", "");
+    let bounce = machine.next_message();
+    for expected in [
+        "To: <ann@example.com>",
+        "Final-Recipient: rfc822; carol@example.com",
+        "Status: 5.1.1",
+        "Original-Envelope-Id: order-7",
+        "Subject: partly",
+    ] {
+        assert!(bounce.contains(expected), "{expected}: {bounce}");
+    }
+    assert_eq!(bounce.matches("Final-Recipient").count(), 1, "{bounce}");
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+    wait_until(|| machine.postroad(&["log"]).contains("carol@example.com"));
+}
+
+#[test]
+fn the_postmaster_is_told_in_place_of_a_sender_that_local_mail_cannot_reach() {
+    let machine = Machine::new();
+    machine.configure("192.0.2.0/24", "bob", "{}");
+    let senders = [
+        "eve@far.example",
+        "gone@example.com",
+        "eve%far.example@example.com",
+    ];
+    for sender in senders {
+        let line = format!("sendmail -f {sender} zed@far.example");
+        machine.succeed(&line, "Subject: chosen\n");
+    }
+    let damaged = machine.spool.join(format!("incoming/{:026}", 1));
+    fs::write(damaged, "chosen\n").unwrap();
+    machine.set_age(HOUR);
+    let _relay = machine.env.start_relay(&[]);
+    machine.wait_for_mailq(|listed| listed.matches("there is no postmaster").count() == 4);
+
+    machine.declare_edge_pool("postmaster: bob@example.com");
+    let notices: Vec<String> = (0..4).map(|_| machine.next_message()).collect();
+    for notice in &notices {
+        assert!(notice.contains("To: <bob@example.com>"), "{notice}");
+        assert!(
+            notice.contains("user ID") && !notice.contains("chosen"),
+            "{notice}"
+        );
+    }
+    let notices = notices.concat();
+    assert!(senders.iter().all(|it| notices.contains(it)), "{notices}");
+    assert!(notices.contains("cannot read the file"), "{notices}");
+    let sent = ["log", "--from", senders[0]];
+    wait_until(|| machine.postroad(&sent).contains("zed@far.example"));
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+}
+
+#[test]
+fn a_claimed_sender_puts_nothing_into_its_tenants_history() {
+    let machine = Machine::new();
+    let yaml = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain
+metadata: {{name: red, namespace: red}}
+spec: {{domain: red.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}\n",
+        machine.hop.port
+    );
+    machine.env.write_resource_file("red", &yaml);
+    machine.succeed("sendmail -f ann@red.example zed@far.example", "");
+    machine.set_age(HOUR);
+    let _relay = machine.env.start_relay(&[]);
+    assert!(machine.next_message().contains("To: <ann@red.example>"));
+    let log_of = |tenant| machine.postroad(&["log", "--tenant", tenant]);
+    wait_until(|| log_of("default").contains("zed@far.example"));
+    assert!(!log_of("red").contains("zed@far.example"));
+}
+
+#[test]
+fn notify_never_ends_in_the_history_and_the_null_sender_at_the_postmaster() {
+    let machine = Machine::new();
+    machine.succeed("sendmail -f bob -N never dave", "");
+    machine.succeed("sendmail -f <> carol", "");
+    machine.set_age(HOUR);
+    let _relay = machine.env.start_relay(&[]);
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+    wait_until(|| {
+        let log = machine.postroad(&["log"]);
+        log.contains("carol@example.com") && log.contains("dave@example.com")
+    });
+    let notice = machine.next_message();
+    assert!(
+        notice.contains("To: <postmaster@example.com>") && notice.contains("carol@"),
+        "{notice}"
+    );
+    assert!(machine.hop.is_silent_for(Duration::from_millis(200)));
+}
+
+#[test]
+fn deferred_mail_bounces_after_the_retry_lifetime() {
+    let machine = Machine::new();
+    let port = free_port::free_port().unwrap();
+    machine.declare_edge_pool(&format!(
+        "milters: [{{name: gone, address: '127.0.0.1:{port}'}}]"
+    ));
+    machine.succeed("sendmail -f bob bob", "Subject: deferred\n");
+    machine.set_age(119 * HOUR);
+    let _relay = machine.env.start_relay(&[]);
+    machine.wait_for_mailq(|listed| listed.contains("\n(4") && listed.contains("gives up at"));
+    machine.set_age(120 * HOUR);
+    let bounce = machine.next_message();
+    assert!(
+        bounce.contains("Action: failed") && bounce.contains("Status: 5.4.7"),
+        "{bounce}"
+    );
+    machine.wait_for_mailq(|listed| listed == EMPTY);
+}
+
+#[test]
+fn more_failed_recipients_than_one_message_holds_are_all_bounced() {
+    let machine = Machine::new();
+    let recipients: Vec<String> = (0..1500).map(|n| format!("u{n}")).collect();
+    machine.succeed(&format!("sendmail -f bob {}", recipients.join(",")), "");
+    machine.set_age(HOUR);
+    let _relay = machine.env.start_relay(&[]);
+    let mut bounced = 0;
+    while bounced < recipients.len() {
+        bounced += machine.next_message().matches("Final-Recipient").count();
+    }
+    assert_eq!(bounced, recipients.len());
+    machine.wait_for_mailq(|listed| listed == EMPTY);
 }

@@ -9,7 +9,7 @@ use aws_lc_rs::digest;
 use bytes::{Bytes, BytesMut};
 use message::labels::Labels;
 use message::trace::ReceivedProtocol;
-use message::{Envelope, Mailbox, MessageDsnParams, RecipientDsnParams, Reply};
+use message::{Envelope, Mailbox, MessageDsnParams, RecipientDsnParams, Reply, Ulid};
 use policy::{RecipientAdmission, Refusal};
 use smtp::server::SubmittedContent;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -20,6 +20,9 @@ use crate::client::{PeerAddressOrigin, PeerInfo};
 use crate::node::EdgeNodeState;
 
 mod addresses;
+mod give_up;
+
+pub use give_up::GiveUpError;
 
 /// Bytes read and processed in one step.
 const READ_BYTES: usize = 64 << 10;
@@ -35,6 +38,8 @@ pub struct LocalSubmitter {
 /// The envelope of a local user's message. Addresses are unchecked, and may lack a domain.
 #[derive(Debug)]
 pub struct LocalMessage {
+    /// The name by which its user knows the message.
+    pub id: Ulid,
     /// The user's numeric ID, which is recorded as the HELO name.
     pub user_id: u32,
     /// Identifies the message. Submitting it again for the same recipients queues nothing, for as
@@ -61,7 +66,23 @@ struct LocalTransaction<'a> {
     envelope: Envelope,
 }
 
+impl LocalMessage {
+    fn helo(&self) -> String {
+        format!("uid-{}.localhost", self.user_id)
+    }
+}
+
 impl LocalSubmitter {
+    fn client(&self) -> MailClient {
+        let peer = PeerInfo {
+            client: (Ipv4Addr::LOCALHOST, 0).into(),
+            origin: PeerAddressOrigin::Local,
+            listener: LISTENER_NAME.into(),
+            port: 0,
+        };
+        MailClient::new(self.node.clone(), peer, None)
+    }
+
     /// Returns the size of the largest message that the node accepts.
     pub fn message_bytes_max(&self) -> u64 {
         self.node.settings().message_size
@@ -74,13 +95,7 @@ impl LocalSubmitter {
         message: LocalMessage,
         content: impl AsyncRead + Unpin,
     ) -> Vec<Result<(), Reply>> {
-        let peer = PeerInfo {
-            client: (Ipv4Addr::LOCALHOST, 0).into(),
-            origin: PeerAddressOrigin::Local,
-            listener: LISTENER_NAME.into(),
-            port: 0,
-        };
-        let client = MailClient::new(self.node.clone(), peer, None);
+        let client = self.client();
         let mut local = match LocalTransaction::begin(&client, &message).await {
             Ok(local) => local,
             Err(reply) => return vec![Err(reply); message.recipients.len()],
@@ -123,7 +138,7 @@ impl<'a> LocalTransaction<'a> {
         Ok(LocalTransaction {
             client,
             message,
-            helo: format!("uid-{}.localhost", message.user_id),
+            helo: message.helo(),
             stores_key,
             transaction: transaction.map_err(|refusal| refusal.reply)?,
             envelope: Envelope::new(sender),

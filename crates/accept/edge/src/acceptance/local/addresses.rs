@@ -116,7 +116,7 @@ impl MailClient {
     }
 
     /// Parses an address. A user of this machine gets `domain`, or else the relay's hostname.
-    fn parse_local_address(
+    pub(super) fn parse_local_address(
         &self,
         text: &str,
         domain: Option<&Domain>,
