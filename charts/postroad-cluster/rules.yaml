@@ -121,3 +121,13 @@ groups:
       description: >-
         Mailbox providers may block the relay's addresses. `postroad reputation list` shows the rates, and whether the sender's new mail is
         held. Fix the application, then end a hold with `postroad reputation release` or `postroad reputation drop`.
+  - alert: PostroadSpoolStuck
+    # The relay normally takes a message within a second, and gives up on refused mail after an hour.
+    expr: postroad_spool_oldest_message_age_seconds > 300
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: Mail from sendmail is stuck in the spool directory of {{ $labels.instance }}
+      description: >-
+        The relay refuses or defers the mail, or cannot read it. `postroad why` and `mailq` on that machine show the reason, and when the relay
+        gives up. Refused mail is sent as soon as the configuration accepts it.

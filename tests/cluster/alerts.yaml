@@ -147,3 +147,11 @@ tests:
   - expr: count by (namespace) (ALERTS{alertname="PostroadSenderOverThreshold", alertstate="firing"})
     eval_time: 2h
     exp_samples: [{labels: '{namespace="bad"}', value: 2}]
+- interval: 1m
+  input_series:
+  - {series: 'postroad_spool_oldest_message_age_seconds{namespace="bad"}', values: 0+60x20}
+  - {series: 'postroad_spool_oldest_message_age_seconds{namespace="good"}', values: 0+60x8 0x12}
+  promql_expr_test:
+  - expr: count by (namespace) (ALERTS{alertname="PostroadSpoolStuck", alertstate="firing"})
+    eval_time: 15m
+    exp_samples: [{labels: '{namespace="bad"}', value: 1}]

@@ -79,6 +79,11 @@ pub const GAUGES: &[Metric] = &[
         &[("state", "`waiting`, `refused`")],
         "Messages from `sendmail` in the spool directory (`--spool`). `refused`: the relay does not accept them, and retries only after `sendmail -q` or a configuration change, until it gives up. `mailq` shows the reason.",
     ),
+    (
+        "postroad_spool_oldest_message_age_seconds",
+        &[],
+        "Age of the oldest message in the spool directory (`--spool`), or 0 if it is empty.",
+    ),
     ("process_open_fds", &[], "Open file descriptors."),
     (
         "process_resident_memory_bytes",

@@ -44,6 +44,7 @@ mod seal_secrets;
 pub mod send;
 pub mod sink;
 mod smtp_connect;
+mod spool;
 pub mod status;
 pub mod suppress;
 mod suppress_check;

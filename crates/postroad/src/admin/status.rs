@@ -1,4 +1,5 @@
-//! `postroad status`: shows nodes, shards, leaders, disks and any rejected config.
+//! `postroad status`: shows nodes, shards, leaders, disks, any rejected config, and mail in the
+//! spool directory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 
 use super::config::describe_rejection;
+use super::spool::{SpoolReport, SpoolSelection};
 use super::table::{format_size, sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
@@ -27,12 +29,16 @@ const CONFIG_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// Exit code 1 if a shard has no leader or a node has stopped or is unresponsive, 3 if no node
-/// responds. Rejected config does not affect the exit code, which rolling upgrades rely on.
+/// responds. Rejected config and spooled mail do not affect the exit code, which rolling upgrades
+/// rely on.
 pub async fn run(settings: settings::Status) -> Result<(), Failure> {
-    let client = connect(&settings.connection).inspect_err(|failure| {
-        if settings.output == Output::Json && matches!(failure, Failure::Unreachable(_)) {
-            print_stopped_up(&settings.connection, failure);
+    let spools = SpoolReport::read(&settings.connection, SpoolSelection::All);
+    let client = connect(&settings.connection).inspect_err(|failure| match settings.output {
+        Output::Json if matches!(failure, Failure::Unreachable(_)) => {
+            print_stopped_up(&settings.connection, failure, &spools);
         }
+        Output::Json => {}
+        Output::Table => print!("{}", spools.summary()),
     })?;
     let responses = query_nodes(&client).await;
     let nodes = fetch_node_config_status(&client, &responses).await;
@@ -48,6 +54,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
             print_json(&json!({
                 "nodes": responses.iter().map(node_json).collect::<Value>(),
                 "rejected": rejected.collect::<Value>(),
+                "spools": spools.to_json(),
             }));
         }
         Output::Table => {
@@ -58,6 +65,9 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
             for (node, one) in rejected {
                 println!("  {}", describe_rejection(node, one));
             }
+            if !spools.is_empty() {
+                print!("\n{}", spools.summary());
+            }
         }
     }
     check_availability(&responses)
@@ -65,12 +75,13 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
 
 /// Prints the queue nodes of a stopped `postroad up` as JSON, in the form used for unresponsive
 /// nodes.
-fn print_stopped_up(connection: &settings::Connection, failure: &Failure) {
+fn print_stopped_up(connection: &settings::Connection, failure: &Failure, spools: &SpoolReport) {
     if let Ok(Some(up)) = first_start::read(&connection.data) {
         let nodes = up.nodes.iter();
         let nodes = nodes
             .map(|node| json!({ "address": node.client_address(), "error": failure.to_string() }));
-        print_json(&json!({ "nodes": nodes.collect::<Value>(), "rejected": [] }));
+        let (nodes, spools) = (nodes.collect::<Value>(), spools.to_json());
+        print_json(&json!({ "nodes": nodes, "rejected": [], "spools": spools }));
     }
 }
 

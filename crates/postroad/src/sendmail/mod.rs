@@ -26,7 +26,7 @@ mod user;
 
 use crate::failure::Failure;
 use crate::settings;
-use crate::spool::{PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
+use crate::spool::{PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
 use crate::{admin, out, role};
 use compose::InputMessage;
 use error::SendmailError;
@@ -34,8 +34,7 @@ use options::{Mode, Options};
 use own_host::OwnHost;
 use user::LocalUser;
 
-/// The directories of the Debian packages.
-const PACKAGE_DATA_DIR: &str = "/var/lib/postroad";
+/// The configuration directory of the Debian package.
 const PACKAGE_FILES_DIR: &str = "/etc/postroad";
 /// The link that makes this program the machine's `sendmail`.
 const SENDMAIL_LINK: &str = "/usr/sbin/sendmail";

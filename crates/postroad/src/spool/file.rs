@@ -189,7 +189,7 @@ impl SpoolFile {
 
 impl PickupStatus {
     /// Returns what the relay has recorded about a file that it could not read, if anything.
-    fn of_unreadable(spool: &Spool, id: Ulid) -> PickupStatus {
+    pub fn of_unreadable(spool: &Spool, id: Ulid) -> PickupStatus {
         let text = fs::read(status_path(spool, &format!("{id}.{UNREADABLE_SUFFIX}")));
         serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default()
     }

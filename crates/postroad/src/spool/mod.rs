@@ -33,6 +33,8 @@ pub mod pickup;
 
 pub use file::{PickupStatus, SpoolEnvelope, SpoolFile, SpoolRecipient};
 
+/// The data directory of the Debian package, whose relay reads [`PACKAGE_SPOOL_DIR`].
+pub const PACKAGE_DATA_DIR: &str = "/var/lib/postroad";
 /// The spool directory of the Debian package.
 pub const PACKAGE_SPOOL_DIR: &str = "/var/spool/postroad";
 /// Sticky, setgid and writable by all.

@@ -224,6 +224,9 @@ fn start_due_mail(
     let waiting = listing.messages.len().saturating_sub(refused);
     metrics::gauge!("postroad_spool_messages", "state" => "refused").set(refused as f64);
     metrics::gauge!("postroad_spool_messages", "state" => "waiting").set(waiting as f64);
+    let oldest_ms = listing.messages.iter().map(|entry| entry.arrived_ms).min();
+    let age_ms = oldest_ms.map_or(0, |oldest_ms| unix_ms().saturating_sub(oldest_ms));
+    metrics::gauge!("postroad_spool_oldest_message_age_seconds").set((age_ms / 1000) as f64);
 }
 
 impl UserMail {

@@ -518,3 +518,40 @@ fn more_failed_recipients_than_one_message_holds_are_all_bounced() {
     assert_eq!(bounced, recipients.len());
     machine.wait_for_mailq(|listed| listed == EMPTY);
 }
+
+#[test]
+fn why_status_and_the_metrics_show_the_spool() {
+    let machine = Machine::new();
+    let stored = machine.succeed("sendmail -v -f ann carol@example.com", "");
+    let id = stored.split(' ').nth(2).unwrap();
+    machine.set_age(HOUR / 4);
+    let relay = machine.env.start_relay(&[]);
+    machine.wait_for_mailq(|listed| listed.contains("(550 5.1.1 "));
+    for question in [&["why"][..], &["why", id], &["why", "example.com"]] {
+        let answer = machine.postroad(question);
+        assert!(
+            answer.contains(id) && answer.contains("550 5.1.1"),
+            "{answer}"
+        );
+        assert!(!answer.contains("no mail is waiting"), "{answer}");
+    }
+    assert!(!machine.postroad(&["why", "far.example"]).contains(id));
+    assert!(machine.postroad(&["status"]).contains("(1 refused, "));
+    for command in ["why", "status"] {
+        let answer = machine.postroad(&[command, "-o", "json"]);
+        let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
+        assert_eq!(answer["spools"][0]["refused"], 1, "{answer}");
+    }
+    wait_until(|| {
+        let metrics = machine.env.http_get("/metrics");
+        let mut lines = metrics.lines();
+        let age =
+            lines.find_map(|it| it.strip_prefix("postroad_spool_oldest_message_age_seconds "));
+        age.is_some_and(|age| age.parse::<f64>().unwrap() >= 900.0)
+    });
+
+    assert!(relay.stop().success());
+    let stopped = machine.env.run_postroad(&["status"]);
+    assert_eq!(stopped.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&stopped.stdout).contains("no relay reads it"));
+}

@@ -22,7 +22,7 @@ use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT, chart};
 type AlertNameAndLabels = (&'static str, &'static str);
 
 /// The alerts whose faults are injected concurrently while the operator and the queue are running.
-const FAULT_ALERTS: [AlertNameAndLabels; 13] = [
+const FAULT_ALERTS: [AlertNameAndLabels; 14] = [
     ("PostroadBlockListUnusable", "list='gone.test'"),
     ("PostroadBlockListed", "subject='192.0.2.7'"),
     ("PostroadBodiesDamaged", "pod='queue-2'"),
@@ -42,6 +42,7 @@ const FAULT_ALERTS: [AlertNameAndLabels; 13] = [
     ("PostroadSigningKeyFailed", ""),
     ("PostroadSigningKeyUnusable", "pod=~'postroad-delivery-.*'"),
     ("PostroadSourceAddressDown", "source='192.0.2.1'"),
+    ("PostroadSpoolStuck", "pod='edge-1'"),
 ];
 /// Alerts that fire once the operator and queue pods are deleted and their series end.
 const OUTAGE_ALERTS: [AlertNameAndLabels; 3] = [

@@ -30,7 +30,13 @@ pub async fn start_local_nodes() -> Result<Cluster> {
     for name in ["queue-1", "queue-2", "queue-3"] {
         spec = spec.with_node_args(name, &["--segment-bytes", "2MiB"]);
     }
-    Cluster::start(spec.with_node_args("queue-3", &["--disk-bytes", "64MiB"])).await
+    let mut nodes =
+        Cluster::new_unstarted(spec.with_node_args("queue-3", &["--disk-bytes", "64MiB"]))?;
+    // Only an edge reads this variable.
+    let spool = nodes.data_dir("spool").display().to_string();
+    nodes.node_env.push(("POSTROAD_SPOOL", spool));
+    nodes.start_nodes(&nodes.node_names_with_prefix("")).await?;
+    Ok(nodes)
 }
 
 /// Returns the nodes as scrape targets, labelled like the pods of a second relay in the same
@@ -59,10 +65,13 @@ pub fn bouncing_scrape_targets(nodes: &Cluster) -> Result<Vec<Value>> {
     Ok(targets)
 }
 
-/// Gives `edge-1` a certificate that expires soon, flips a bit of a message at `queue-2`, and fills
-/// the disk of `queue-3`.
+/// Gives `edge-1` a certificate that expires soon and a damaged spool file, flips a bit of a
+/// message at `queue-2`, and fills the disk of `queue-3`.
 pub async fn inject_faults(nodes: &mut Cluster) -> Result<()> {
     nodes.replace_certificate(Role::Edge, "edge-1", EXPIRING_CERTIFICATE_LIFETIME)?;
+    // The name dates the file to 1970. It stays, because there is no postmaster to tell.
+    let file = nodes.data_dir("spool").join(format!("incoming/{:026}", 1));
+    std::fs::write(file, "damaged")?;
 
     send_messages(nodes, 10).await?;
     tokio::time::sleep(STATE_FLUSH_WAIT).await;

@@ -16,6 +16,7 @@ use suppression::{SuppressionEntry, SuppressionTable};
 use util::clock::unix_ms;
 
 use super::names::{self, MailSelection};
+use super::spool::{SpoolReport, SpoolSelection};
 use super::table::sanitize_for_terminal;
 use super::{connect, print_json};
 use crate::failure::Failure;
@@ -100,6 +101,7 @@ async fn explain_destination(
     address: Option<&str>,
     settings: &Why,
 ) -> Result<(), Failure> {
+    let spools = SpoolReport::read(&settings.connection, SpoolSelection::Destination(name));
     let queued = client.admin_client().queue_summary(0).await?.destinations;
     let routes =
         domain::explain_delays_by_route(client, name, settings, &queued, domain::ITEMS_READ_MAX)
@@ -126,9 +128,11 @@ async fn explain_destination(
             .map(|one| display::to_json(one, now))
             .collect();
         all["suppressed"] = suppressed.iter().map(display::suppression_json).collect();
+        all["spools"] = spools.to_json();
         print_json(&all);
         return Ok(());
     }
+    print!("{}", spools.explanation());
     for entry in &suppressed {
         print!("{}", display::format_suppression(entry));
     }
@@ -177,6 +181,17 @@ async fn message(
     named: MessageSelector,
     settings: &Why,
 ) -> Result<(), Failure> {
+    let spools = SpoolReport::read(&settings.connection, SpoolSelection::Message(named.message));
+    if spools.has_mail() {
+        match settings.output {
+            Output::Table => print!("{}", spools.explanation()),
+            Output::Json => print_json(&json!({
+                "message": named.message.to_string(), "finished": "", "items": [],
+                "spools": spools.to_json(),
+            })),
+        }
+        return Ok(());
+    }
     let found = client.admin_client().message_details(named.message).await?;
     let (tenant, class) = (settings.tenant.as_deref(), settings.class.as_deref());
     let chosen = items::select_items(&found, named, tenant, class)?;

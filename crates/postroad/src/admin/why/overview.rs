@@ -10,6 +10,7 @@ use util::clock::unix_ms;
 
 use super::finding::DelayFinding;
 use super::{CONCURRENT_QUERIES_MAX, display, domain, selection_from_flags};
+use crate::admin::spool::{SpoolReport, SpoolSelection};
 use crate::admin::table::{sanitize_for_terminal, table, truncate_text};
 use crate::admin::{names, print_json};
 use crate::failure::Failure;
@@ -24,6 +25,8 @@ const ITEMS_READ_PER_DOMAIN_MAX: usize = 1_000;
 const CAUSE_CHARS_MAX: usize = 160;
 
 pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
+    // Mail moves from the spool to the queue, so in this order none is missed.
+    let spools = SpoolReport::read(&settings.connection, SpoolSelection::All);
     let queued = client.admin_client().queue_summary(0).await?.destinations;
     let largest_destinations: Vec<String> = if settings.tenant.is_some() || settings.class.is_some()
     {
@@ -73,10 +76,13 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
             .iter()
             .map(|it| display::to_json(it, now))
             .collect();
-        print_json(&json!({ "destinations": all, "more": more }));
-    } else if findings.is_empty() {
+        print_json(&json!({ "destinations": all, "more": more, "spools": spools.to_json() }));
+        return Ok(());
+    }
+    print!("{}", spools.explanation());
+    if findings.is_empty() && spools.is_empty() {
         println!("no mail is waiting");
-    } else {
+    } else if !findings.is_empty() {
         let rows: Vec<Vec<String>> = findings.iter().map(finding_table_row).collect();
         let heading = ["DESTINATION", "WAITING", "HELD", "PROVIDER", "DELAYED BY"];
         print!("{}", table(&heading, &rows));
