@@ -357,8 +357,8 @@ fn parse_path<'a>(
     let rest = &rest[head.ok_or(CommandError::BadArguments)?.len()..];
     let path = rest.trim_ascii_start();
     if let ParseStrictness::Relayed(_) = grammar {
-        let (path, rest) =
-            name_addr::split_address_and_parameters(path).ok_or(CommandError::BadArguments)?;
+        let (path, rest) = name_addr::split_address_and_parameters(path, keyword == "TO:")
+            .ok_or(CommandError::BadArguments)?;
         return Ok((Cow::Owned(strip_source_route(&path)?.to_owned()), rest));
     }
     let Some(rest) = path.strip_prefix('<') else {

@@ -4,10 +4,15 @@
 /// Splits the argument of MAIL or RCPT into the address and the parameters. Drops display names,
 /// comments and extra angle brackets.
 ///
-/// Returns `None` if there is no address or a list of them: to pick one would lose the others.
-pub(super) fn split_address_and_parameters(text: &str) -> Option<(String, &str)> {
+/// Returns `None` if there is no address or a list of them: to pick one would lose the others. For
+/// the same reason, the display name of a recipient may hold another address only in quotes.
+pub(super) fn split_address_and_parameters(
+    text: &str,
+    is_recipient: bool,
+) -> Option<(String, &str)> {
     let last_name_end = text.rfind(" <");
     let mut address = String::new();
+    let mut name_with_at = None;
     let (mut brackets, mut comments) = (0_usize, 0_usize);
     let (mut quoted, mut escaped, mut closed) = (false, false, false);
     let (mut has_at, mut is_list) = (false, false);
@@ -32,7 +37,10 @@ pub(super) fn split_address_and_parameters(text: &str) -> Option<(String, &str)>
             '<' if is_list => return None,
             '<' => {
                 brackets += 1;
-                address.clear();
+                let name = std::mem::take(&mut address);
+                if has_at && is_recipient {
+                    name_with_at.get_or_insert(name);
+                }
                 continue;
             }
             ' ' if brackets == 0 && last_name_end.is_none_or(|name_end| at > name_end) => {
@@ -48,6 +56,9 @@ pub(super) fn split_address_and_parameters(text: &str) -> Option<(String, &str)>
         }
     }
     let address = address.trim_ascii();
+    if name_with_at.is_some_and(|name| !name.trim_ascii().eq_ignore_ascii_case(address)) {
+        return None;
+    }
     let is_bare = brackets == 0 && !address.is_empty();
     (comments == 0 && (closed || is_bare)).then(|| (address.to_owned(), &text[end..]))
 }
@@ -78,7 +89,7 @@ mod tests {
             "My Shop <a@b.example>",
             "<Shop, Inc. <a@b.example>>",
             "<\"Shop <c@d.example>, \\\"Inc\\\"\" <a@b.example>>",
-            "<c@d.example <a@b.example>>",
+            "<A@b.example <a@b.example>>",
             "<M\u{fc}ller <a@b.example>>",
             "<=?utf-8?q?M=C3=BCller?= <a@b.example>>",
             "<a@b.example (Shop (<c@d.example>))>",
@@ -128,6 +139,24 @@ mod tests {
                 parse_relayed_line(format!("RCPT TO:{path}")).is_err(),
                 "{path}"
             );
+        }
+    }
+
+    #[test]
+    fn only_a_sender_may_have_another_address_as_its_name() {
+        for path in ["<c@d.example <a@b.example>>", "c@d.example A <a@b.example>"] {
+            let sender = parse_relayed_line(format!("MAIL FROM:{path}"));
+            assert_eq!(sender.as_deref(), Ok("MAIL FROM:<a@b.example>"));
+            let recipient = parse_relayed_line(format!("RCPT TO:{path}"));
+            assert_eq!(recipient, Err(CommandError::BadArguments), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_space_does_not_cut_a_recipient_short() {
+        for path in ["<mary ann@b.example>", "mary ann@b.example"] {
+            let parsed = parse_relayed_line(format!("RCPT TO:{path}"));
+            assert_ne!(parsed.as_deref(), Ok("RCPT TO:<ann@b.example>"), "{path}");
         }
     }
 
