@@ -104,7 +104,7 @@ fn issuing_tenant<'a>(catalog: &'a Catalog, address: &Mailbox) -> Option<&'a str
     (inbound.forwarding?.rewrite_sender != RewriteSender::Never).then_some(&*inbound.tenant)
 }
 
-/// Counts the mail that one edge node accepts for SRS addresses.
+/// Counts the mail that one node passes on through SRS addresses.
 #[derive(Debug)]
 pub struct ReturnedMailLimit(Allowances<CopyKey>);
 

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use edge::StoredSrsKey;
 use message::{Domain, Mailbox, Reply};
 use parking_lot::Mutex;
-use policy::{Allowances, PolicyResult, QueuedRecipient, Refusal};
+use policy::{
+    Allowances, PolicyResult, QueuedRecipient, RecipientAdmission, Refusal, ReturnedMailLimit,
+};
 use queue::{ItemEnvelope, ItemFailure, MailOwner, RECIPIENTS_PER_ITEM_MAX};
 use queue_node::{OwnMailRoute, OwnMailRouter};
 use resource::Catalog;
@@ -31,6 +33,7 @@ pub struct RoutingState {
     /// Signalled when a bounce waits for the key.
     needs_key: Notify,
     notices: Mutex<Allowances<Box<str>>>,
+    returned_dsns: Mutex<ReturnedMailLimit>,
 }
 
 impl Default for RoutingState {
@@ -40,6 +43,7 @@ impl Default for RoutingState {
             srs_key: OnceLock::new(),
             needs_key: Notify::new(),
             notices: Mutex::new(Allowances::new(hour, COUNTED_TENANTS_MAX)),
+            returned_dsns: Mutex::default(),
         }
     }
 }
@@ -105,6 +109,23 @@ impl OwnMailRouter for CatalogRouter {
                 ..item()
             }]),
         }
+    }
+
+    fn admit_dsn(&self, to: &Mailbox, now: Instant) -> bool {
+        if !policy::is_srs_recipient(&self.catalog, to) {
+            return true;
+        }
+        let tenant = self.catalog.tenant_owning_domain(to.destination().as_str());
+        // An address that does not resolve reaches nobody behind it.
+        let (Some(tenant), Ok(sender)) = (tenant, self.resolve_srs(to)) else {
+            return true;
+        };
+        let admission = RecipientAdmission {
+            tenant: tenant.into(),
+            ..RecipientAdmission::default()
+        };
+        let mut limit = self.state.returned_dsns.lock();
+        limit.charge(&sender, &admission, 1, now).is_ok()
     }
 
     fn postmaster_to_notify(

@@ -134,6 +134,31 @@ fn a_bounce_follows_aliases_catch_alls_and_srs_addresses() {
 }
 
 #[test]
+fn a_stranger_who_sends_from_an_srs_address_causes_only_a_limited_number_of_bounces() {
+    let away = MockNextHop::start(ACCEPTS_7BIT_ONLY);
+    let aliases = "inbound: {}, aliases: {entries: [{name: out, to: [bob@away.example]}]}";
+    let egress = format!(
+        "{{egress: {{smartHost: {{host: 127.0.0.1, port: {}}}}}}}",
+        away.port
+    );
+    let relay = Relay::start(&[
+        relay_domain("forward.example", aliases),
+        resource("DeliveryPool", &egress),
+    ]);
+    relay.send("pat@origin.example", "out@forward.example");
+    let forwarded = away.next_attempt();
+    let limit = policy::RETURNED_MESSAGES_PER_DAY_MAX as usize;
+    for _ in 0..limit + 2 {
+        relay.send(sender_of(&forwarded), GONE);
+    }
+    let refused = relay.events("--class bounce --result bounced", 2);
+    assert_eq!(refused.len(), 2, "{refused:?}");
+    for _ in 0..limit {
+        assert_eq!(away.next_attempt().rcpt, "RCPT TO:<pat@origin.example>");
+    }
+}
+
+#[test]
 fn a_refused_alias_target_bounces_and_a_refused_archive_does_not() {
     let [boxes, partner] = [(); 2].map(|()| MockNextHop::start(ACCEPTS_7BIT_ONLY));
     let shop = format!(

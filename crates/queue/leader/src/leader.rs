@@ -1970,7 +1970,7 @@ impl Leader {
         let time = self.cluster_time(now);
         let failed = failed_recipients(&item, &row, rows, time);
         let id = item.item.message;
-        let report = self.dsn_address(id, &message, rows).and_then(|address| {
+        let report = self.admit_dsn(id, &message, rows, now).and_then(|address| {
             self.compose_dsn(
                 (id, &message),
                 &address,
@@ -2220,7 +2220,7 @@ impl Leader {
             Reason::Delayed
         };
         let report = self
-            .dsn_address(item.message, &message, rows)
+            .admit_dsn(item.message, &message, rows, now)
             .and_then(|address| {
                 self.compose_dsn(
                     (item.message, &message),
@@ -2500,7 +2500,7 @@ impl Leader {
             self.timers_in_progress.remove(&dsn_timer_id(id));
             return;
         }
-        let mail = match self.dsn_address(id, &message, cx.rows) {
+        let mail = match self.admit_dsn(id, &message, cx.rows, cx.now) {
             Some(to) => self.compose_batch_dsns((id, &message), &to, &batch, header, cx.now),
             None => OwnMail::default(),
         };

@@ -24,6 +24,10 @@ pub trait OwnMailRouter: Debug + Send + Sync {
     /// that a client of the relay submitted from that address.
     fn route(&self, to: &Mailbox, is_own_sender: bool) -> OwnMailRoute;
 
+    /// Counts a DSN about mail from outside. Returns false if `to` is an SRS address that has had
+    /// its share: anyone who knows that address can use it as a sender.
+    fn admit_dsn(&self, to: &Mailbox, now: Instant) -> bool;
+
     /// Returns the postmaster to tell that a bounce for `sender` was not delivered, or `None` if
     /// `tenant` has had its share of such notices for now.
     fn postmaster_to_notify(&self, tenant: &str, sender: &Mailbox, now: Instant)

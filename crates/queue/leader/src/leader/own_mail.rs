@@ -64,9 +64,25 @@ pub(super) struct OwnEnvelope<'a> {
 }
 
 impl DsnAddress {
+    fn direct_item(&self) -> ItemEnvelope {
+        ItemEnvelope::new(self.to.destination(), vec![self.to.to_string().into()])
+    }
+
+    fn refused_item(&self, enhanced: &str, text: &str) -> ItemEnvelope {
+        let failure = ItemFailure {
+            code: 550,
+            enhanced: enhanced.into(),
+            text: text.into(),
+        };
+        ItemEnvelope {
+            failure: Some(Arc::new(failure)),
+            ..self.direct_item()
+        }
+    }
+
     /// Returns the items to queue, in a form that the active version stores.
     pub(super) fn items(&self) -> Vec<ItemEnvelope> {
-        let direct = ItemEnvelope::new(self.to.destination(), vec![self.to.to_string().into()]);
+        let direct = self.direct_item();
         let mut items = match &self.route {
             OwnMailRoute::Items(items) if self.version >= SEND_OPTIONS_VERSION => items.clone(),
             _ => return vec![direct],
@@ -77,15 +93,8 @@ impl DsnAddress {
             .sum::<usize>()
             > ROUTE_BYTES_MAX
         {
-            let failure = Some(Arc::new(ItemFailure {
-                code: 550,
-                enhanced: "5.5.3".into(),
-                text: "the address is an alias for too many addresses to receive bounces".into(),
-            }));
-            items = vec![ItemEnvelope {
-                failure,
-                ..direct.clone()
-            }];
+            let text = "the address is an alias for too many addresses to receive bounces";
+            items = vec![self.refused_item("5.5.3", text)];
         }
         if self.version >= FULL_ACCOUNTING_VERSION {
             for owner in items.iter_mut().filter_map(|item| item.owner.as_mut()) {
@@ -117,8 +126,25 @@ impl Leader {
         }
     }
 
+    /// Like [`Leader::dsn_address`], for a DSN that is about to be written and therefore counts.
+    pub(super) fn admit_dsn(
+        &self,
+        id: Ulid,
+        message: &Message,
+        rows: &mut impl ShardRows,
+        now: Instant,
+    ) -> Option<DsnAddress> {
+        let mut address = self.dsn_address(id, message, rows)?;
+        let router = self.policy.reports.router.as_ref();
+        if !address.is_own_sender && router.is_some_and(|it| !it.admit_dsn(&address.to, now)) {
+            let text = "the SRS address has received too many reports within a day";
+            address.route = OwnMailRoute::Items(vec![address.refused_item("5.7.1", text)]);
+        }
+        Some(address)
+    }
+
     /// Returns where the DSNs about a message go, or `None` if it gets none.
-    pub(super) fn dsn_address(
+    fn dsn_address(
         &self,
         id: Ulid,
         message: &Message,

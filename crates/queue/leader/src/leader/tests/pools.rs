@@ -164,6 +164,10 @@ impl crate::OwnMailRouter for OneInboundDomain {
         crate::OwnMailRoute::Direct
     }
 
+    fn admit_dsn(&self, _: &message::Mailbox, _: std::time::Instant) -> bool {
+        true
+    }
+
     fn postmaster_to_notify(
         &self,
         _: &str,
