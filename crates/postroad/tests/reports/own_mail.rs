@@ -196,6 +196,31 @@ fn a_refused_alias_target_bounces_and_a_refused_archive_does_not() {
 }
 
 #[test]
+fn an_archive_of_another_tenant_waits_with_a_scheduled_message() {
+    let partner = MockNextHop::start(ACCEPTS_7BIT_ONLY);
+    let outbound = OUTBOUND.replace("networks", "archive: vault@partner.example, networks");
+    let relay = Relay::start(&[
+        relay_domain("shop.example", &outbound),
+        in_tenant(
+            "partner",
+            &relay_domain("partner.example", &inbound(&partner, "")),
+        ),
+    ]);
+    let tomorrow = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(24);
+    let from = "ann@shop.example";
+    let content = format!("X-Postroad-Send-At: {tomorrow}\r\n{}", message_from(from));
+    submit_over_smtp(&relay.env, from, GONE, &content);
+    let list = relay
+        .env
+        .run_postroad(&["queue", "list", "-o", "json"])
+        .stdout;
+    let list: Value = serde_json::from_slice(&list).unwrap();
+    let items = list["items"].as_array().unwrap();
+    let is_waiting = |it: &&Value| it["due_ms"].as_i64() > Some(tomorrow.as_millisecond() - 60_000);
+    assert_eq!(items.iter().filter(is_waiting).count(), 2, "{list}");
+}
+
+#[test]
 fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
     let office = MockNextHop::start(ACCEPTS_7BIT_ONLY);
     let no_boxes = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);

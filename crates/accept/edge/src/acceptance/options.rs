@@ -396,7 +396,9 @@ fn check_may_schedule(
             inbound.tenant != *submitter.tenant
         })
     };
-    match recipients.iter().find(is_foreign).map(|it| &it.given) {
+    // An archive copy must change nothing about the message, and a refusal would reveal it.
+    let mut named = recipients.iter().filter(|it| !it.is_archive);
+    match named.find(is_foreign).map(|it| &it.given) {
         Some(recipient) => Err(denied(
             RefusedPart::SendTime,
             format!(
