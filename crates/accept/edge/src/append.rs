@@ -273,6 +273,11 @@ impl IncomingMessage {
         self.outgoing.hide_client(&mut self.buffer)
     }
 
+    /// Leaves the recipient out of the relay's Received field.
+    pub fn hide_recipient(&mut self) {
+        self.outgoing.hide_recipient();
+    }
+
     /// Disables DSNs from this relay and from DSN-aware next hops, because the sender is probably
     /// forged (RFC 3461 section 4.1). The return path stays visible to the recipient.
     pub fn suppress_dsns(&mut self) {

@@ -133,6 +133,16 @@ impl OutgoingMessage {
         true
     }
 
+    /// Removes the `for` clause from a trace field that is sent separately.
+    pub fn hide_recipient(&mut self) {
+        let Some(head) = &mut self.head else { return };
+        let start = self.id_offset + MESSAGE_ID_PLACEHOLDER.len();
+        // The date after the last semicolon has none, but a quoted address may.
+        if let Some(end) = head.iter().rposition(|byte| *byte == b';') {
+            self.trace_bytes -= head.drain(start..end).len();
+        }
+    }
+
     /// Returns true if the relay's header fields are sent separately from the content.
     pub fn sends_header_separately(&self) -> bool {
         self.head.is_some()

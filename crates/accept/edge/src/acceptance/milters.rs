@@ -183,6 +183,11 @@ impl MailClient {
             }
             Verdict::Hold(reason) => Some(reason),
         };
+        let is_addition = |it: &EnvelopeChange| matches!(it, EnvelopeChange::AddRecipient(..));
+        if filtered.envelope_changes.iter().any(is_addition) {
+            // Received names a sole recipient, which may be a blind copy.
+            incoming.hide_recipient();
+        }
         if !filtered.envelope_changes.is_empty() {
             let former = transaction.recipients.clone();
             let changed = self.change_envelope(transaction, filtered.envelope_changes, findings);

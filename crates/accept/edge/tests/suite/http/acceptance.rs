@@ -91,6 +91,26 @@ async fn milters_decide_on_a_held_message_larger_than_the_memory_budget() {
 }
 
 #[tokio::test]
+async fn a_recipient_that_a_milter_adds_does_not_see_the_other_in_received() {
+    let milter = FakeMilter::start().await;
+    let pool = format!(", {}", milter.edge_pool_milters_yaml(""));
+    let resources = Resources {
+        pool: &pool,
+        ..PLAIN_HTTP
+    };
+    let world = resources.start(|_| {}).await;
+    for (subject, is_named) in [("Hi", true), ("envelope +<carl@else.example>", false)] {
+        assert_eq!(
+            send_with(&world, "subject", subject.into()).await.status,
+            202
+        );
+        let content = last_content(&world);
+        assert_eq!(content.contains("\tfor <bob@"), is_named, "{content}");
+        assert!(content.contains(";\r\n\t"), "{content}");
+    }
+}
+
+#[tokio::test]
 async fn milters_see_each_recipient_once_and_change_the_envelope() {
     let milter = FakeMilter::start().await;
     let pool = format!(", {}", milter.edge_pool_milters_yaml(""));
