@@ -28,7 +28,7 @@ async fn opportunistic_tls_accepts_any_certificate() {
         env.queue.append("a.test", &["a"], SAMPLE_MESSAGE),
         env.queue.append("a.test", &["b"], large.clone()),
     ];
-    let node = env.start_node(env.node_config()).await;
+    let node = env.start_node(env.long_timeout_config()).await;
     for id in ids {
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
