@@ -296,7 +296,14 @@ impl Fate<'_> {
                 .any(|it| fails_spf(domain_of(it), mail.client.ip()));
         // A removal also removes a bounce that has not been written yet.
         let is_removed = record.removed.contains(&mail.mark);
+        // Mail to a return path loses its sender, also for the recipients that a filter adds.
+        let is_added_to_report = matches!(
+            &submission.answer.recipients[..],
+            [only] if return_path_owner(only).is_some()
+        ) && (self.routes.filtered())
+            .any(|it| matches!(it, Filtered::Added(_)));
         if is_removed
+            || is_added_to_report
             || mail.sender.is_empty()
             || mail.notify == Some("NEVER")
             || is_forged
