@@ -8,6 +8,15 @@ use crate::kind::{ForwardingSpec, RewriteSender, Verification};
 /// not for the forwarding tenant. Its value is the From domain, for which the mail is then signed.
 /// It counts only as the first field of the head, which a client cannot write.
 pub const AUTHORIZED_AUTHOR_FIELD: &str = "X-Postroad-Authorized-Author";
+/// The field that follows [`AUTHORIZED_AUTHOR_FIELD`]. It has the [`tenant_digest`] of the tenant
+/// that owned the domain at acceptance, so that a later owner's key does not sign the mail.
+pub const AUTHORIZED_OWNER_FIELD: &str = "X-Postroad-Authorized-Owner";
+
+/// Identifies a tenant in a header field without spelling out its name.
+pub fn tenant_digest(tenant: &str) -> String {
+    let digest = crate::document::sha256(tenant.as_bytes());
+    digest[..16].iter().map(|it| format!("{it:02x}")).collect()
+}
 
 /// Why a domain that seals forwarded mail cannot do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

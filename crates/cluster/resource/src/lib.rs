@@ -115,7 +115,9 @@ pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains};
 pub use edge_settings::{EdgeSettings, HttpSettings, ListenerSettings, TrustedProxyNetworks};
 pub use error::{ConfigDiagnostic, InvalidResourcesError};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
-pub use forwarding_domain::{AUTHORIZED_AUTHOR_FIELD, SealObstacle};
+pub use forwarding_domain::{
+    AUTHORIZED_AUTHOR_FIELD, AUTHORIZED_OWNER_FIELD, SealObstacle, tenant_digest,
+};
 pub use header_rule::HeaderRule;
 pub use hostname::{
     EffectiveHostname, HostnameCandidates, HostnameError, ProcessHostnames, parse_hostname,

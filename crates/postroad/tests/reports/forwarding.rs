@@ -339,3 +339,44 @@ fn mail_of_another_tenant_is_signed_for_its_author_and_bounced_by_the_forwarder(
         assert!(!content.contains(text), "{content}");
     }
 }
+
+#[test]
+fn the_next_owner_of_a_domain_does_not_sign_mail_that_was_forwarded_for_the_last() {
+    let away = MockNextHop::start(ACCEPTS_7BIT_ONLY);
+    let env = TestEnv::new(away.port);
+    let secret = env.resource_dir().join("secrets/rsa");
+    std::fs::create_dir_all(&secret).unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    std::fs::write(secret.join("private.key"), key.serialize_pem()).unwrap();
+    let bank = |dkim: &str| {
+        let spec = format!("outbound: {{networks: [127.0.0.1/32], dkim: {dkim}}}");
+        relay_domain("bank.example", &spec)
+    };
+    let outbound = outbound_through(&away, "{mode: 'Off'}");
+    let spec = format!("aliases: {{catchAll: [bob@away.example]}}, inbound: {{}}, {outbound}");
+    env.write_resource_file(
+        "club",
+        &in_tenant("other", &relay_domain("club.example", &spec)),
+    );
+    env.write_resource_file("bank", &in_tenant("last", &bank("{mode: 'Off'}")));
+    let up = env.start_relay(&[]);
+    let run = |arguments: &[&str]| {
+        let output = env.run_postroad(arguments);
+        assert!(output.status.success(), "{output:?}");
+    };
+    let ann = "ann@bank.example";
+    let submit = || submit_over_smtp(&env, ann, "info@club.example", &message_from(ann));
+    run(&["pause", "--tenant", "other"]);
+    submit();
+    up.stop();
+
+    let signing = "{mode: Imported, keys: [{selector: s1, secretName: rsa}]}";
+    env.write_resource_file("bank", &bank(signing));
+    let _up = env.start_relay(&[]);
+    run(&["resume", "--tenant", "other"]);
+    let content = away.next_attempt().content;
+    assert!(!content.contains("DKIM-Signature:"), "{content}");
+    submit();
+    let content = away.next_attempt().content;
+    assert!(content.starts_with("DKIM-Signature:"), "{content}");
+}

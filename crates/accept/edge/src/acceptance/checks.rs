@@ -137,9 +137,9 @@ impl MailClient {
         {
             inspection.plan.verification = None;
             let author = authors.from.first();
-            let field =
-                author.and_then(|it| Self::author_field_if_forwarded(&catalog, transaction, it));
-            inspection.plan.own_fields.extend(field);
+            let fields =
+                author.and_then(|it| Self::author_fields_if_forwarded(&catalog, transaction, it));
+            inspection.plan.own_fields.extend(fields);
         }
         Ok(())
     }

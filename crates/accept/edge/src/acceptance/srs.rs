@@ -8,7 +8,7 @@ use auth::{Outcome, common_suffix_label_count};
 use futures::FutureExt;
 use message::{Mailbox, Reply, ReversePath};
 use policy::{Expansion, PolicyResult, QueuedRecipient, Refusal, SrsError, SrsKey};
-use resource::{AUTHORIZED_AUTHOR_FIELD, Catalog};
+use resource::{AUTHORIZED_AUTHOR_FIELD, AUTHORIZED_OWNER_FIELD, Catalog, tenant_digest};
 use rpc::client::{ClusterKeyKind, SRS_KEY_RECORD_NAME};
 use util::clock::unix_seconds;
 
@@ -125,9 +125,9 @@ impl MailClient {
         Ok(())
     }
 
-    /// Returns the field that lets delivery nodes sign the message for its author's domain, if it
+    /// Returns the fields that let delivery nodes sign the message for its author's domain, if it
     /// is forwarded. The caller has checked that the client may send as the author.
-    pub(super) fn author_field_if_forwarded(
+    pub(super) fn author_fields_if_forwarded(
         catalog: &Catalog,
         transaction: &MailTransaction,
         author: &Mailbox,
@@ -136,10 +136,10 @@ impl MailClient {
             |one| policy::plan_forwarding(catalog, &ReversePath::Null, one).is_some();
         let is_needed = transaction.recipients.iter().any(is_forwarded);
         is_needed.then(|| {
-            format!(
-                "{AUTHORIZED_AUTHOR_FIELD}: {}\r\n",
-                author.destination().as_str()
-            )
+            let domain = author.destination();
+            let domain = domain.as_str();
+            let owner = tenant_digest(catalog.tenant_owning_domain(domain).unwrap_or_default());
+            format!("{AUTHORIZED_AUTHOR_FIELD}: {domain}\r\n{AUTHORIZED_OWNER_FIELD}: {owner}\r\n")
         })
     }
 

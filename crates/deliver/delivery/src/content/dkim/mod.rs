@@ -219,8 +219,10 @@ async fn sign_message(
         let is_foreign = catalog
             .tenant_owning_domain(&author)
             .is_some_and(|owner| *owner != *metadata.tenant);
+        // The same goes for a domain that changed hands while the DSN waited.
+        let has_passed_on = catalog.has_passed_from(&metadata.tenant, &author);
         keys_for_dsn(&catalog, &author, accepted, keys)
-            .filter(|_| edit.sender.is_none() || !is_foreign)
+            .filter(|_| !has_passed_on && (edit.sender.is_none() || !is_foreign))
     } else {
         keys_for_author(&catalog, &author, accepted, keys).or_else(|| {
             let test_keys = keys.for_domain(accepted.tenant, configured.config.test_domain?)?;

@@ -8,7 +8,9 @@ use auth::arc::seal::{ArcSet, Unsealable};
 use auth::dkim::sign::SignError;
 use lease::signature_sharing::RewrittenFields;
 use message::header::split_fields;
-use resource::{AUTHORIZED_AUTHOR_FIELD, Catalog, MessageAcceptance};
+use resource::{
+    AUTHORIZED_AUTHOR_FIELD, AUTHORIZED_OWNER_FIELD, Catalog, MessageAcceptance, tenant_digest,
+};
 use rpc::QueueClient;
 
 use super::reader::MessageReader;
@@ -71,7 +73,13 @@ pub(super) async fn authorizing_tenant<'a>(
         // A milter may have changed the From field after the edge node authorized the author.
         let author = header.author_domain().ok();
         let author = author.filter(|author| author.as_bytes() == authorized.trim_ascii())?;
-        catalog.tenant_owning_domain(&author)
+        let owner = catalog.tenant_owning_domain(&author)?;
+        // The domain may have passed to another tenant since. Older edge nodes name no owner.
+        let second = split_fields(header.block()).nth(1);
+        let named = second.filter(|field| field.has_name(AUTHORIZED_OWNER_FIELD.as_bytes()));
+        named
+            .is_none_or(|field| field.value.trim_ascii() == tenant_digest(owner).as_bytes())
+            .then_some(owner)
     }))
 }
 
