@@ -78,13 +78,12 @@ impl Config {
     /// Returns the address that gets the mail for `address` on a restricted system.
     pub(crate) fn redirection(&self, address: &str) -> Option<&str> {
         self.setting("RelayCluster", "delivery/redirectTo")
-            .filter(|_| domain_of(&normalize(address)) == RESTRICTED_DOMAIN)
+            .filter(|_| is_outside_only_to(address))
     }
 
     /// Whether `delivery.onlyTo` keeps mail away from the address.
     pub(crate) fn restricts(&self, address: &str) -> bool {
-        domain_of(&normalize(address)) == RESTRICTED_DOMAIN
-            && self.all("RelayCluster").any(|it| it.has("delivery"))
+        is_outside_only_to(address) && self.all("RelayCluster").any(|it| it.has("delivery"))
     }
 
     /// Returns the most specific RelayDomain that covers `domain`.
@@ -231,4 +230,11 @@ fn resolve(target: &str, address: &str) -> String {
         Some(0) => format!("{local}{target}"),
         Some(_) => target.to_owned(),
     }
+}
+
+/// Whether the drawn `delivery.onlyTo` leaves the address out. It lists no address literal.
+fn is_outside_only_to(address: &str) -> bool {
+    let address = normalize(address);
+    let domain = domain_of(&address);
+    domain == RESTRICTED_DOMAIN || domain.starts_with('[')
 }
