@@ -59,15 +59,16 @@ pub fn parse_recipient_list(value: &[u8]) -> Vec<ListEntry> {
 }
 
 /// Returns the name of a recipient field that a broken line has cut off from the header. `body` is
-/// what follows a header that has ended without a blank line.
+/// what follows a header that has ended without a blank line. A blind copy is returned first.
 pub fn find_cut_off_field(body: &[u8]) -> Option<&'static str> {
     body.split(|byte| *byte == b'\n')
         .take_while(|line| !matches!(line, [] | [b'\r']))
         .filter_map(field_name)
-        .find_map(|name| {
+        .filter_map(|name| {
             let mut known = RECIPIENT_FIELDS.into_iter().chain(RESENT_RECIPIENT_FIELDS);
             known.find(|known| known.as_bytes().eq_ignore_ascii_case(name))
         })
+        .min_by_key(|name| !name.ends_with("Bcc"))
 }
 
 /// Returns whether the display `name` of `address` has another address outside quotes and comments.

@@ -188,6 +188,9 @@ pub fn build_envelope(
     if options.reads_recipients {
         entries.extend(message.recipient_lists().flat_map(parse_recipient_list));
         if let Some(name) = message.cut_off_field() {
+            if name.ends_with("Bcc") {
+                return Err(SendmailError::BlindCopyInBody(name));
+            }
             eprintln!(
                 "sendmail: warning: not sending to the addresses in the {name} line, because a \
                  line before it is not a header field; correct that line"
@@ -453,6 +456,8 @@ mod tests {
             cut_off.unwrap(),
             "ann > a@x <Cc line after a broken header>"
         );
+        let exposed = envelope(&["-t"], "To: a@x\nbroken\nCc: b@x\nBcc: c@x\n\n");
+        assert_eq!(exposed.unwrap_err().exit_code(), 65);
     }
 
     #[test]

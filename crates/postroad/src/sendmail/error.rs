@@ -34,6 +34,11 @@ pub enum SendmailError {
     #[error("invalid address `{0}`: {1}; the message was not sent")]
     InvalidAddress(String, AddressError),
     #[error(
+        "the message was not sent, because every recipient would see its {0} line; correct the \
+         line before it that is not a header field"
+    )]
+    BlindCopyInBody(&'static str),
+    #[error(
         "the message has more than {} recipients; split it",
         SpoolEnvelope::RECIPIENTS_MAX
     )]
@@ -85,7 +90,8 @@ impl SendmailError {
             | NotOneSender
             | UnexpectedArgument(_)
             | NoRecipients => EX_USAGE,
-            InvalidAddress(..) | TooManyRecipients | TooLarge | OverLimit(_) => EX_DATAERR,
+            InvalidAddress(..) | BlindCopyInBody(_) | TooManyRecipients | TooLarge
+            | OverLimit(_) => EX_DATAERR,
             RecipientRefused(_, reply) if reply.is_permanent() => EX_NOUSER,
             MessageRefused(reply) if reply.is_permanent() => EX_UNAVAILABLE,
             NoPickup(_) | Unavailable(_) => EX_UNAVAILABLE,
