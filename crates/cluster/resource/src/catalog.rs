@@ -583,13 +583,6 @@ impl Catalog {
         self.was_in_force(declared, accepted) && !nearer.any(is_taken)
     }
 
-    /// Returns true if `tenant` has stopped declaring `domain`, and another tenant now owns it.
-    pub fn has_passed_from(&self, tenant: &str, domain: &str) -> bool {
-        let mut removed = self.removed.removal_times_by_tenant(domain);
-        removed.any(|(former, _)| former == tenant)
-            && (self.tenant_owning_domain(domain)).is_some_and(|owner| owner != tenant)
-    }
-
     fn was_in_force(&self, declared: &str, accepted: MessageAcceptance<'_>) -> bool {
         let live = self.declarations.by_name(declared);
         if live.is_some_and(|live| live.outbound && *live.tenant == *accepted.tenant) {

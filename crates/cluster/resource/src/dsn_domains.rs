@@ -7,6 +7,10 @@ use std::sync::Arc;
 use crate::catalog::Catalog;
 use crate::hostname::EffectiveHostname;
 
+/// Marks a DSN that comes from a domain of its tenant rather than from the relay's hostname. Only
+/// that tenant's keys may sign it, also after the domain has passed to another tenant.
+pub const FALLBACK_SENDER_FIELD: &str = "X-Postroad-Fallback-Sender";
+
 /// The candidate sender domains for DSNs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DsnSenderDomains {

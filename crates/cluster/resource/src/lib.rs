@@ -111,7 +111,7 @@ pub use document::{
     FeatureLevelRequirement,
 };
 pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
-pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains};
+pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains, FALLBACK_SENDER_FIELD};
 pub use edge_settings::{EdgeSettings, HttpSettings, ListenerSettings, TrustedProxyNetworks};
 pub use error::{ConfigDiagnostic, InvalidResourcesError};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};

@@ -2,6 +2,7 @@
 
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
+use std::process::Output;
 
 use super::hop::{MockNextHop, RecordedDeliveryAttempt, read_crlf_line};
 use super::{ACCEPTS_7BIT_ONLY, RECIPIENT_REJECTING_CONFIG, submit_over_smtp};
@@ -341,15 +342,21 @@ fn mail_of_another_tenant_is_signed_for_its_author_and_bounced_by_the_forwarder(
 }
 
 #[test]
-fn the_next_owner_of_a_domain_does_not_sign_mail_that_was_forwarded_for_the_last() {
+fn the_next_owner_of_a_domain_signs_no_forwarded_mail_or_bounce_of_the_last() {
     let away = MockNextHop::start(ACCEPTS_7BIT_ONLY);
     let env = TestEnv::new(away.port);
     let secret = env.resource_dir().join("secrets/rsa");
     std::fs::create_dir_all(&secret).unwrap();
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
     std::fs::write(secret.join("private.key"), key.serialize_pem()).unwrap();
+    let refusing = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
+    let servers = MockNextHop::start(ACCEPTS_7BIT_ONLY);
     let bank = |dkim: &str| {
-        let spec = format!("outbound: {{networks: [127.0.0.1/32], dkim: {dkim}}}");
+        let spec = format!(
+            "inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}, outbound: {{networks: \
+             [127.0.0.1/32], smartHosts: [{{host: 127.0.0.1, port: {}}}], dkim: {dkim}}}",
+            servers.port, refusing.port
+        );
         relay_domain("bank.example", &spec)
     };
     let outbound = outbound_through(&away, "{mode: 'Off'}");
@@ -359,7 +366,9 @@ fn the_next_owner_of_a_domain_does_not_sign_mail_that_was_forwarded_for_the_last
         &in_tenant("other", &relay_domain("club.example", &spec)),
     );
     env.write_resource_file("bank", &in_tenant("last", &bank("{mode: 'Off'}")));
-    let up = env.start_relay(&[]);
+    // Without a qualified hostname, a bounce comes from the tenant's domain.
+    let start = || env.start_relay(&["--hostname", "15b0717dc4c2"]);
+    let up = start();
     let run = |arguments: &[&str]| {
         let output = env.run_postroad(arguments);
         assert!(output.status.success(), "{output:?}");
@@ -367,14 +376,25 @@ fn the_next_owner_of_a_domain_does_not_sign_mail_that_was_forwarded_for_the_last
     let ann = "ann@bank.example";
     let submit = || submit_over_smtp(&env, ann, "info@club.example", &message_from(ann));
     run(&["pause", "--tenant", "other"]);
+    run(&["pause", "--class", "bounce"]);
     submit();
+    submit_over_smtp(&env, ann, "gone@away.example", &message_from(ann));
+    refusing.next_attempt();
+    // Wait for the bounce, which must be written while the domain is still the first tenant's.
+    let list = || env.run_postroad(&["queue", "list", "--sender=<>"]);
+    let has_bounce = |it: Output| String::from_utf8_lossy(&it.stdout).contains("bank.example");
+    assert!(std::iter::repeat_with(list).take(10_000).any(has_bounce));
     up.stop();
 
     let signing = "{mode: Imported, keys: [{selector: s1, secretName: rsa}]}";
     env.write_resource_file("bank", &bank(signing));
-    let _up = env.start_relay(&[]);
+    let _up = start();
     run(&["resume", "--tenant", "other"]);
     let content = away.next_attempt().content;
+    assert!(!content.contains("DKIM-Signature:"), "{content}");
+    run(&["resume", "--class", "bounce"]);
+    let content = servers.next_attempt().content;
+    assert!(content.contains("<postmaster@bank.example>"), "{content}");
     assert!(!content.contains("DKIM-Signature:"), "{content}");
     submit();
     let content = away.next_attempt().content;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use message::code::report::DELIVERY_TIME_EXPIRED;
-use message::dsn::ReportedRecipient;
+use message::dsn::{ComposedDsn, ReportedRecipient};
 use message::{EnhancedCode, Ulid};
 use queue::{
     DeliveryVerdict, ItemDeliveryReport, ItemId, MailOwner, Message, MessageOrigin,
     RecipientResult, Timestamp,
 };
-use resource::DsnSenderDomain;
+use resource::{DsnSenderDomain, FALLBACK_SENDER_FIELD};
 
 use crate::RequestId;
 use crate::planted::{PlantedBug as Bug, planted};
@@ -167,6 +167,18 @@ pub(super) fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
              of the tenant that owns the original message; set --hostname, or hostname in the RelayCluster"
         );
     }
+}
+
+/// Adds [`FALLBACK_SENDER_FIELD`] if `from` is a fallback.
+pub(super) fn mark_fallback_domain(mut dsn: ComposedDsn, from: DsnSenderDomain<'_>) -> ComposedDsn {
+    if from.is_fallback {
+        let field = format!("{FALLBACK_SENDER_FIELD}: yes\r\n");
+        // Before the blank line that ends the header.
+        let end = dsn.header_size - 2;
+        dsn.bytes.splice(end..end, field.bytes());
+        dsn.header_size += field.len();
+    }
+    dsn
 }
 
 /// Logs and counts an undeliverable DSN, whose loss means that the original sender never learns the

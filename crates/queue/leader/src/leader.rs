@@ -37,8 +37,8 @@ use crate::chunks::{BodyChunk, BodyChunkQueue};
 use crate::clock::{CLOCK_OFFSET_RECORD_KEY, CLOCK_SKEW_TOLERANCE_MS, ClusterClock};
 use crate::depth::QueueDepthGauges;
 use crate::dsn::{
-    DsnRecipient, DsnSubject, QUOTED_HEADER_BYTES_MAX, Reason, domain_of, returns_full_message,
-    to_reported_recipient, warn_if_fallback_domain,
+    DsnRecipient, DsnSubject, QUOTED_HEADER_BYTES_MAX, Reason, domain_of, mark_fallback_domain,
+    returns_full_message, to_reported_recipient, warn_if_fallback_domain,
 };
 use crate::grants::{CreditReservation, LeaseCreditLedger};
 use crate::planted::{PlantedBug as Bug, planted};
@@ -2443,7 +2443,7 @@ impl Leader {
         };
         metrics::counter!("postroad_reports_total", "kind" => reason.metric_label(recipients))
             .increment(1);
-        Some(self.own_message(envelope, address, composed, now))
+        Some(self.own_message(envelope, address, mark_fallback_domain(composed, from), now))
     }
 }
 

@@ -129,20 +129,6 @@ fn declared_sender_gets_no_grace_for_removed_wildcard_key() {
 }
 
 #[test]
-fn catalog_remembers_the_former_tenant_of_a_domain() {
-    let load = |tenant| {
-        let text = resource_yaml("RelayDomain", tenant, "domain: a.example, outbound: {}");
-        compile_files_to_catalog(vec![("t.yaml".into(), text)]).unwrap()
-    };
-    let moved = load("b").carry_over_from(&load("a"), 1000);
-    assert!(moved.has_passed_from("a", "a.example"));
-    assert!(!moved.has_passed_from("b", "a.example"));
-    assert!(!moved.has_passed_from("c", "a.example"));
-    let returned = load("a").carry_over_from(&moved, 2000);
-    assert!(!returned.has_passed_from("a", "a.example"));
-}
-
-#[test]
 fn max_token_lifetime_defaults_to_one_day() {
     let cluster =
         |access: &str| resource_yaml("RelayCluster", "mail", &format!("access: {{{access}}}"));

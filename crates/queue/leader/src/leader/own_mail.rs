@@ -16,7 +16,7 @@ use rand::RngExt;
 use resource::BOUNCE_MAIL_CLASS;
 
 use super::{Leader, message_items};
-use crate::dsn::{DsnSubject, domain_of, log_undeliverable_dsn};
+use crate::dsn::{DsnSubject, domain_of, log_undeliverable_dsn, mark_fallback_domain};
 use crate::notice::PostmasterNotice;
 use crate::{OwnMailRoute, ShardRows};
 
@@ -330,12 +330,11 @@ impl Leader {
         };
         let id = self.new_message_id(bounce, now);
         let domain = domain_of(subject.own_sender.unwrap_or_default());
+        let reports = &settings.reports;
+        let from = reports.choose_sender_domain(tenant, &[domain], domain);
         let composed = PostmasterNotice {
             id,
-            domain: (settings
-                .reports
-                .choose_sender_domain(tenant, &[domain], domain))
-            .domain,
+            domain: from.domain,
             postmaster: &postmaster,
             now_ms: id.timestamp_ms(),
             original: subject.original,
@@ -356,7 +355,12 @@ impl Leader {
             },
         };
         let address = self.address(postmaster, true, version);
-        let notice = self.own_message(envelope, &address, composed, now);
+        let notice = self.own_message(
+            envelope,
+            &address,
+            mark_fallback_domain(composed, from),
+            now,
+        );
         self.push_dsn(notice, version, mail, now);
     }
 }

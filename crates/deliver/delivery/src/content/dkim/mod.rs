@@ -29,7 +29,7 @@ use lease::signature_sharing::{RewrittenFields, SignatureScope};
 use message::{Mailbox, Ulid};
 use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
-use resource::{Catalog, MessageAcceptance};
+use resource::{Catalog, FALLBACK_SENDER_FIELD, MessageAcceptance};
 use rpc::QueueClient;
 use tokio::sync::watch;
 
@@ -214,15 +214,14 @@ async fn sign_message(
         sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
     };
     let found = if metadata.is_report {
-        // A smart host's fixed `sender` address may be in another tenant's domain. Do not sign the
-        // DSN with that tenant's keys.
+        // Another tenant's keys sign only for the relay's own name: not for a smart host's fixed
+        // `sender`, nor for a domain that the DSN's tenant has given up since.
+        let is_relay_name =
+            edit.sender.is_none() && !message.header.has_field(FALLBACK_SENDER_FIELD);
         let is_foreign = catalog
             .tenant_owning_domain(&author)
             .is_some_and(|owner| *owner != *metadata.tenant);
-        // The same goes for a domain that changed hands while the DSN waited.
-        let has_passed_on = catalog.has_passed_from(&metadata.tenant, &author);
-        keys_for_dsn(&catalog, &author, accepted, keys)
-            .filter(|_| !has_passed_on && (edit.sender.is_none() || !is_foreign))
+        keys_for_dsn(&catalog, &author, accepted, keys).filter(|_| is_relay_name || !is_foreign)
     } else {
         keys_for_author(&catalog, &author, accepted, keys).or_else(|| {
             let test_keys = keys.for_domain(accepted.tenant, configured.config.test_domain?)?;
