@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use crate::config::Config;
-use crate::names::{RESTRICTED_DOMAIN, base_name, covers, domain_of, normalize, split};
+use crate::names::{base_name, covers, domain_of, normalize, split};
 use crate::plan::Client;
 
 /// One resource.
@@ -78,12 +78,15 @@ impl Config {
     /// Returns the address that gets the mail for `address` on a restricted system.
     pub(crate) fn redirection(&self, address: &str) -> Option<&str> {
         self.setting("RelayCluster", "delivery/redirectTo")
-            .filter(|_| is_outside_only_to(address))
+            .filter(|_| self.restricts(address))
     }
 
     /// Whether `delivery.onlyTo` keeps mail away from the address.
     pub(crate) fn restricts(&self, address: &str) -> bool {
-        is_outside_only_to(address) && self.all("RelayCluster").any(|it| it.has("delivery"))
+        let address = normalize(address);
+        let is_listed = |pattern| covers(pattern, domain_of(&address));
+        self.all("RelayCluster")
+            .any(|it| it.has("delivery") && !texts(it.get("delivery/onlyTo")).any(is_listed))
     }
 
     /// Returns the most specific RelayDomain that covers `domain`.
@@ -230,11 +233,4 @@ fn resolve(target: &str, address: &str) -> String {
         Some(0) => format!("{local}{target}"),
         Some(_) => target.to_owned(),
     }
-}
-
-/// Whether the drawn `delivery.onlyTo` leaves the address out. It lists no address literal.
-fn is_outside_only_to(address: &str) -> bool {
-    let address = normalize(address);
-    let domain = domain_of(&address);
-    domain == RESTRICTED_DOMAIN || domain.starts_with('[')
 }

@@ -19,8 +19,6 @@ pub const SHARED_IP: &str = "127.0.4.1";
 
 /// Outside domains without SPF records.
 pub const FAR_DOMAINS: [&str; 4] = ["far0.test", "far1.test", "far2.test", "far3.test"];
-/// The only domain that `delivery.onlyTo` leaves out.
-pub const RESTRICTED_DOMAIN: &str = FAR_DOMAINS[3];
 /// The mailbox behind the EdgePool's `postmaster`. Nobody uses it as a sender.
 pub const POSTMASTER: &str = "ok-postmaster@ops.test";
 /// An address that several messages go to, so that a wrong suppression shows.
