@@ -11,6 +11,9 @@ use crate::filters::{BlockListSettings, MilterSettings};
 use crate::kind::{AuthUse, ClientAddress, EdgeLimits, ListenerProtocol, SmtpExtension, TlsMode};
 use crate::validate::{NetworkError, parse_proxy_network};
 
+/// The listener that logs, traces and the queue show for mail from `sendmail`.
+pub const LOCAL_LISTENER_NAME: &str = "sendmail";
+
 /// Settings and limits of one edge node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeSettings {

@@ -112,7 +112,9 @@ pub use document::{
 };
 pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
 pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains, FALLBACK_SENDER_FIELD};
-pub use edge_settings::{EdgeSettings, HttpSettings, ListenerSettings, TrustedProxyNetworks};
+pub use edge_settings::{
+    EdgeSettings, HttpSettings, LOCAL_LISTENER_NAME, ListenerSettings, TrustedProxyNetworks,
+};
 pub use error::{ConfigDiagnostic, InvalidResourcesError};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
 pub use forwarding_domain::{

@@ -134,13 +134,23 @@ impl OwnMailRouter for CatalogRouter {
         sender: &Mailbox,
         now: Instant,
     ) -> Option<Mailbox> {
-        // Every domain must have a postmaster (RFC 5321 section 4.5.1).
-        let of_domain = || Mailbox::parse(&format!("postmaster@{}", sender.destination()), false);
+        // Every domain must have a postmaster (RFC 5321 section 4.5.1). A local user can claim any
+        // sender, so this must not reach the postmaster of an undeclared domain.
+        let domain = sender.destination();
+        let is_declared = self.catalog.tenant_owning_domain(domain.as_str()).is_some()
+            || self
+                .catalog
+                .declared_outbound_domain(domain.as_str())
+                .is_some();
+        let of_domain = || {
+            let address = Mailbox::parse(&format!("postmaster@{domain}"), false);
+            address.ok().filter(|_| is_declared)
+        };
         let declared = self
             .catalog
             .postmaster()
             .map(|it| Mailbox::parse(it, false));
-        let postmaster = declared.and_then(Result::ok).or_else(|| of_domain().ok())?;
+        let postmaster = declared.and_then(Result::ok).or_else(of_domain)?;
         let mut notices = self.state.notices.lock();
         (notices.try_take(tenant.into(), NOTICES_PER_HOUR_MAX, now)).then_some(postmaster)
     }

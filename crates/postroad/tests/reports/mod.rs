@@ -17,7 +17,7 @@ const ACCEPTS_7BIT_ONLY: MockNextHopConfig = MockNextHopConfig {
     offers_8bitmime: false,
     reject_with: None,
 };
-const RECIPIENT_REJECTING_CONFIG: MockNextHopConfig = MockNextHopConfig {
+pub const RECIPIENT_REJECTING_CONFIG: MockNextHopConfig = MockNextHopConfig {
     offers_8bitmime: true,
     reject_with: Some("550 5.1.1 kein Postfach für diesen Namen"),
 };

@@ -9,6 +9,8 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::http_api::wait_until;
+use crate::reports::RECIPIENT_REJECTING_CONFIG;
+use crate::reports::hop::MockNextHop;
 use crate::world::{MockSmtpServer, TestEnv};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -462,6 +464,34 @@ spec: {{domain: red.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]
     let log_of = |tenant| machine.postroad(&["log", "--tenant", tenant]);
     wait_until(|| log_of("default").contains("zed@far.example"));
     assert!(!log_of("red").contains("zed@far.example"));
+}
+
+#[test]
+fn the_postmaster_is_told_if_the_bounce_to_a_claimed_sender_fails() {
+    let (machine, refusing) = (
+        Machine::new(),
+        MockNextHop::start(RECIPIENT_REJECTING_CONFIG),
+    );
+    let yaml = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: red}}
+spec: {{domain: red.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}\n",
+        refusing.port
+    );
+    machine.env.write_resource_file("red", &yaml);
+    machine.declare_edge_pool("postmaster: bob@example.com");
+    // The relay refuses the first message, and the domain's server refuses the second.
+    machine.succeed("sendmail -f ann@red.example zed@far.example", "");
+    machine.succeed("sendmail -f eve@red.example zed@red.example", "");
+    machine.set_age(HOUR);
+    let _relay = machine.env.start_relay(&[]);
+    let notices = machine.next_message() + &machine.next_message();
+    for text in [
+        "To: <bob@example.com>",
+        "ann@red.example",
+        "eve@red.example",
+    ] {
+        assert!(notices.contains(text), "{notices}");
+    }
 }
 
 #[test]

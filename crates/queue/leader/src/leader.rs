@@ -2427,8 +2427,10 @@ impl Leader {
             envelope_id: &envid,
         }
         .compose();
+        // A local user is one of our own senders, even without permission to use the address.
+        let is_local = message.origin.listener == resource::LOCAL_LISTENER_NAME;
         let tells_postmaster = reason == Reason::Failed
-            && address.is_own_sender
+            && (address.is_own_sender || is_local)
             && address.version >= version::FULL_ACCOUNTING_VERSION;
         let envelope = OwnEnvelope {
             id,

@@ -26,8 +26,6 @@ pub use give_up::GiveUpError;
 
 /// Bytes read and processed in one step.
 const READ_BYTES: usize = 64 << 10;
-/// Shown as the listener in logs and traces.
-const LISTENER_NAME: &str = "sendmail";
 
 /// Submits mail to an edge node in the same process.
 #[derive(Clone)]
@@ -77,7 +75,7 @@ impl LocalSubmitter {
         let peer = PeerInfo {
             client: (Ipv4Addr::LOCALHOST, 0).into(),
             origin: PeerAddressOrigin::Local,
-            listener: LISTENER_NAME.into(),
+            listener: resource::LOCAL_LISTENER_NAME.into(),
             port: 0,
         };
         MailClient::new(self.node.clone(), peer, None)
