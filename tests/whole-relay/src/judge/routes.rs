@@ -267,11 +267,15 @@ impl<'a> Routes<'a> {
             .flat_map(|it| self.readings(&it));
         let mut archives: Vec<String> = readings.flat_map(|it| it.archives).collect();
         let submitters = self.submitters();
-        for sender in self
-            .senders()
-            .into_iter()
-            .chain(self.completions(&mail.author))
-        {
+        let mut authors = self.completions(&mail.author);
+        // Without an envelope sender, the From field picks the archive, after the sender map.
+        if mail.sender.is_empty() {
+            for author in authors.clone() {
+                let configs = self.configs();
+                authors.extend(configs.iter().flat_map(|it| it.mapped_senders(&author)));
+            }
+        }
+        for sender in self.senders().into_iter().chain(authors) {
             let domains = self
                 .configs()
                 .iter()
