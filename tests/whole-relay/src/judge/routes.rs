@@ -158,12 +158,18 @@ impl<'a> Routes<'a> {
                 );
             }
         }
-        for origin in self.origins(address) {
+        let mut origins = self.origins(address);
+        for origin in &origins {
             readings.extend(origin.sender_readings(NESTING_MAX));
-            // Returned mail comes from outside, so an outbound domain's aliases need not apply.
-            for sender in origin.senders() {
-                readings.extend(self.configs().iter().map(|it| it.expand(&sender, None)));
+        }
+        // Returned mail comes from outside, so an outbound domain's aliases need not apply. The
+        // sender behind a return address can be another return address.
+        for _ in 0..=NESTING_MAX {
+            let senders: Vec<String> = origins.iter().flat_map(|it| it.senders()).collect();
+            for sender in &senders {
+                readings.extend(self.configs().iter().map(|it| it.expand(sender, None)));
             }
+            origins = senders.iter().flat_map(|it| self.origins(it)).collect();
         }
         readings
     }
