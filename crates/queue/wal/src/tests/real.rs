@@ -111,7 +111,12 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
         reader.read_entry(first, 1, 1),
         Err(ReadError::Recycled { .. })
     ));
+    // The background thread may still be renaming a segment, and holds a reference while it does.
+    let shared = std::sync::Arc::downgrade(&segments.0);
     drop((writer, reader, segments));
+    while shared.strong_count() > 0 {
+        std::thread::yield_now();
+    }
 
     let (_writer, reader, recovered) = Log::open(dir.path(), config)?;
     let group = &recovered.groups[&1];
