@@ -164,6 +164,19 @@ pub fn expand_recipient(
     walk.finish()
 }
 
+/// Returns true if an alias or a catch-all applies to the recipient.
+pub(crate) fn is_alias(
+    catalog: &Catalog,
+    submitter: Option<&RecipientAdmission>,
+    recipient: &QueuedRecipient,
+) -> bool {
+    let mailbox = &recipient.mailbox;
+    let inbound = catalog.inbound_settings_for(mailbox.destination().as_str());
+    let walk = AliasWalk::new(catalog, submitter, recipient);
+    let step = walk.look_up(mailbox, inbound, &TargetOwner::of(recipient));
+    !matches!(step, Ok(None))
+}
+
 /// Like [`expand_recipient`], for an SRS address that stands for `target`.
 ///
 /// # Errors

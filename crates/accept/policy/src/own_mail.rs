@@ -3,7 +3,7 @@
 use message::{Mailbox, RecipientDsnParams};
 use resource::Catalog;
 
-use crate::expansion::inbound_admission;
+use crate::expansion::{inbound_admission, is_alias};
 use crate::{
     PolicyResult, QueuedRecipient, RecipientAdmission, admit_feedback_recipient,
     check_source_routing, expand_recipient, expand_to_target, is_srs_recipient,
@@ -46,13 +46,14 @@ pub fn route_own_mail(
         expand_to_target(catalog, &recipient, resolve_srs(address)?)?
     } else {
         check_source_routing(address, &recipient.admission)?;
-        match expand_recipient(catalog, submitter.as_ref(), None, recipient) {
+        match expand_recipient(catalog, submitter.as_ref(), None, recipient.clone()) {
             // A client may send from an address that its domain's list lacks. The domain's servers
             // know best whether the address has a mailbox.
             Err(refusal)
                 if refusal.reply.is_permanent()
                     && is_own_sender
-                    && inbound.is_some_and(|it| !it.targets.is_empty()) =>
+                    && inbound.is_some_and(|it| !it.targets.is_empty())
+                    && !is_alias(catalog, submitter.as_ref(), &recipient) =>
             {
                 return Ok(None);
             }

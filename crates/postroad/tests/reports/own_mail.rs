@@ -229,6 +229,20 @@ fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
             "shop.example",
             &format!("{}, {OUTBOUND}", inbound(&no_boxes, "")),
         ),
+        in_tenant(
+            "bank",
+            &relay_domain(
+                "bank.example",
+                "inbound: {recipients: {mode: List, list: [ann]}}",
+            ),
+        ),
+        relay_domain(
+            "club.example",
+            &format!(
+                "{}, {OUTBOUND}, aliases: {{entries: [{{name: info, to: [bob@bank.example]}}]}}",
+                inbound(&office, "")
+            ),
+        ),
         relay_domain(
             "bare.example",
             &format!("inbound: {{recipients: {{mode: List, list: [ann]}}}}, {OUTBOUND}"),
@@ -246,8 +260,13 @@ fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
     relay.send("stranger@example.com", GONE);
     relay.events(undelivered, 1);
 
-    // The first bounce is refused by a server, and the second by the relay itself.
-    for sender in ["noreply@shop.example", "noreply@bare.example"] {
+    // The first bounce is refused by a server, and the others by the relay itself. The last must not
+    // go to the servers of its domain, because the address is an alias.
+    for sender in [
+        "noreply@shop.example",
+        "noreply@bare.example",
+        "info@club.example",
+    ] {
         let id = relay.send(sender, GONE);
         let notice = office.next_attempt();
         assert_eq!(notice.rcpt, "RCPT TO:<eve@office.example>");
@@ -261,7 +280,7 @@ fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
         }
     }
 
-    for _ in 0..13 {
+    for _ in 0..12 {
         relay.send("noreply@shop.example", GONE);
     }
     relay.events(undelivered, 16);
