@@ -236,10 +236,13 @@ impl InProcessQueueCluster {
         let running = self.running.remove(&node).context("it does not run")?;
         running.stop.cancel();
         let ended = running.task.await?;
-        // An in-flight call may hold the directory lock briefly after `run` returns. A real process
-        // would release it on exit.
+        // Other tasks may hold the directory lock and the listeners briefly after `run` returns. A
+        // real process would release them on exit.
+        let addresses = [&self.peers[&node], &self.clients[&node]];
         for _ in 0..100 {
-            if queue_node::identity::DataDirLock::acquire(&self.data_dir(node)).is_ok() {
+            if queue_node::identity::DataDirLock::acquire(&self.data_dir(node)).is_ok()
+                && (addresses.iter()).all(|it| std::net::TcpListener::bind(it).is_ok())
+            {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
