@@ -215,8 +215,14 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     );
     std::fs::remove_file(&oldest).unwrap();
     if let NodeStartOutcome::Refused(output) = start_damaged_node(&mut cluster).await.unwrap() {
+        // On a busy machine, the node may not have started a second segment.
+        let is_only_segment = all.iter().all(|record| record.file == oldest);
+        let cause = match is_only_segment {
+            true => "has no segment files",
+            false => "are missing",
+        };
         assert!(
-            output.contains("are missing") && output.contains("add a node with a new node ID"),
+            output.contains(cause) && output.contains("add a node with a new node ID"),
             "{output}"
         );
         return deliver_and_verify(&mut cluster, &[&client, &second], &sink)
