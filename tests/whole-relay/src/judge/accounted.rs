@@ -13,7 +13,7 @@ use crate::world::{Arrival, Filtered, fails_spf};
 /// The relay sends the postmaster about ten notices in an hour for each tenant.
 const NOTICES_EXPECTED_MAX: usize = 8;
 
-/// The history shows an entry that is no address as a local part at this domain.
+/// The history records an invalid recipient as a quoted local part at this domain.
 const INVALID_DOMAIN: &str = "address.invalid";
 
 /// A broken rule, the circumstance and the details.
