@@ -137,7 +137,7 @@ impl OwnMailRouter for CatalogRouter {
         // Every domain must have a postmaster (RFC 5321 section 4.5.1). A local user can claim any
         // sender, so this must not reach the postmaster of an undeclared domain.
         let domain = sender.destination();
-        let is_declared = self.catalog.tenant_owning_domain(domain.as_str()).is_some()
+        let is_declared = self.catalog.inbound_settings_for(domain.as_str()).is_some()
             || self
                 .catalog
                 .declared_outbound_domain(domain.as_str())
@@ -201,4 +201,30 @@ fn item_failure(reply: &Reply) -> Arc<ItemFailure> {
             .unwrap_or_default(),
         text: reply.text.as_ref().into(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_postmaster_of_a_declared_domain_gets_notices() {
+        let yaml = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
+                    spec: {domain: shop.example, outbound: {}}\n";
+        let catalog = resource::compile_files_to_catalog(vec![("t.yaml".into(), yaml.into())]);
+        let router = CatalogRouter {
+            catalog: catalog.unwrap().into(),
+            hostname: Domain::parse("relay.example").unwrap(),
+            state: Arc::default(),
+        };
+        for (sender, is_told) in [
+            ("ann@shop.example", true),
+            ("ann@sub.shop.example", false),
+            ("ann@far.example", false),
+        ] {
+            let mailbox = Mailbox::parse(sender, false).unwrap();
+            let postmaster = router.postmaster_to_notify("default", &mailbox, Instant::now());
+            assert_eq!(postmaster.is_some(), is_told, "{sender}");
+        }
+    }
 }
