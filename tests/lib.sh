@@ -6,16 +6,11 @@ checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Servers are installed in directories that are normally only on root's PATH.
 export PATH="$PATH:/usr/sbin:/sbin:/usr/local/go/bin"
 
-# Every script builds this one configuration, so nothing is compiled twice. It is linked statically
-# like the release files, so the test cluster's image can contain the tested binaries.
-export CARGO_BUILD_TARGET
-CARGO_BUILD_TARGET=$(uname -m)-unknown-linux-gnu
-export "CARGO_TARGET_$(uname -m | tr '[:lower:]' '[:upper:]')_UNKNOWN_LINUX_GNU_RUSTFLAGS=-C target-feature=+crt-static"
 # Incremental compilation slows down the first build. Set it to 1 for an edit-and-test loop.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
-# The directory that holds this configuration's binaries.
-programs=$(cd "$checkout" && realpath -m "${CARGO_TARGET_DIR:-target}/$CARGO_BUILD_TARGET/debug")
+# The directory that holds the test profile's binaries.
+programs=$(cd "$checkout" && realpath -m "${CARGO_TARGET_DIR:-target}/debug")
 
 step() { printf '\n== %s\n' "$*"; }
 

@@ -15,7 +15,7 @@ set -o pipefail
 cargo() {
     [ "${*:1:4}" = "run -p release --" ]
     shift 4
-    [ "$1" != image ] || set -- image "${@: -2}" --profile test --arch "$(dpkg --print-architecture)"
+    [ "$1" != image ] || set -- image "${@: -2}" --dynamic --profile test --arch "$(dpkg --print-architecture)"
     (. "$checkout/tests/lib.sh" && unset -f cargo && release "$@")
 }
 skopeo() { HOME=$PWD command skopeo "$@"; }

@@ -24,6 +24,10 @@ pub struct Build {
     /// Cargo's profile; `dev` and `test` are unoptimised and not reproducible
     #[arg(long, default_value = "dist")]
     profile: String,
+    /// For a test image: reuse the programs that `cargo test` built, and add this machine's shared
+    /// libraries
+    #[arg(long)]
+    pub dynamic: bool,
 }
 
 /// The build output for one architecture.
@@ -31,6 +35,8 @@ pub struct BuildOutput {
     pub arch: Arch,
     /// The binaries, in the order of [`programs::RELEASED_PROGRAMS`].
     pub programs: Vec<InMemoryFile>,
+    /// The shared libraries that the binaries load, if they are not static.
+    libraries: Vec<InMemoryFile>,
     /// The SBOM as SPDX JSON.
     pub sbom: String,
 }
@@ -52,7 +58,11 @@ impl Build {
             programs::check_toolchain(*arch)?;
         }
         let build = |arch| {
-            let programs = programs::build(arch, &self.profile, symbols)?;
+            let (programs, libraries) = if self.dynamic {
+                programs::build_dynamic(arch, &self.profile)?
+            } else {
+                (programs::build(arch, &self.profile, symbols)?, Vec::new())
+            };
             let sbom = format!(
                 "{:#}\n",
                 sbom::build_spdx_document(arch, &programs, created)?
@@ -60,6 +70,7 @@ impl Build {
             Ok(BuildOutput {
                 arch,
                 programs,
+                libraries,
                 sbom,
             })
         };
@@ -70,7 +81,7 @@ impl Build {
 /// Assembles an image from the builds.
 pub fn assemble_image(name: String, builds: &[BuildOutput]) -> Image {
     let platform = |build_output: &BuildOutput| {
-        let mut files = build_output.programs.clone();
+        let mut files = [&build_output.programs[..], &build_output.libraries].concat();
         files.push(InMemoryFile::non_executable(
             SBOM_PATH,
             build_output.sbom.as_str(),

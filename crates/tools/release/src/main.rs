@@ -162,6 +162,10 @@ fn main() -> Result<()> {
 }
 
 fn write_all_artifacts(all: &All, created: Timestamp) -> Result<()> {
+    ensure!(
+        !all.build.dynamic,
+        "packages need static programs: use --dynamic only with `release image`"
+    );
     // Run the quick checks for missing tools before the long compilation.
     run_for_stdout(cargo().args(["deb", "--version"]))
         .context("cargo-deb is missing: run `cargo install --locked cargo-deb`")?;

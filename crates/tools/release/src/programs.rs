@@ -1,6 +1,8 @@
-//! Compiles and strips the static programs for one architecture.
+//! Compiles and strips the programs for one architecture.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -13,6 +15,8 @@ use crate::workspace::{cargo, run_for_stdout, run_rustc};
 /// The binaries in `/bin`, each with its Cargo package. The first is the entry point.
 pub const RELEASED_PROGRAMS: [(&str, &str); 2] =
     [("postroad", "postroad"), ("postroad-operator", "operator")];
+/// Cargo writes the output of both to the directory `debug`.
+const UNOPTIMISED_PROFILES: [&str; 2] = ["dev", "test"];
 
 /// Checks that the Rust target and the C compiler for `arch` are installed.
 pub fn check_toolchain(arch: Arch) -> Result<()> {
@@ -31,59 +35,100 @@ pub fn check_toolchain(arch: Arch) -> Result<()> {
         .map(drop)
 }
 
-/// Builds [`RELEASED_PROGRAMS`] and returns them in that order. Their debug information goes to
-/// `symbols`, except in the profiles `dev` and `test`.
+/// Builds [`RELEASED_PROGRAMS`] statically and returns them in that order. Their debug information
+/// goes to `symbols`, except in the profiles `dev` and `test`.
 pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<InMemoryFile>> {
     let target = arch.rust_target_triple();
-    let metadata = ["metadata", "--locked", "--format-version=1"];
-    let metadata = run_for_stdout(cargo().args(metadata).args(["--filter-platform", &target]))?;
-    let metadata: Value = serde_json::from_str(&metadata)?;
-    let target_directory = metadata["target_directory"]
-        .as_str()
-        .context("cargo metadata names no target directory")?;
-    let for_tests = ["dev", "test"].contains(&profile);
-    let mut build = cargo();
-    build
-        // Build the whole workspace: selecting fewer packages would resolve different features than
-        // the tests do and rebuild dependencies.
-        .args(["build", "--locked", "--workspace"])
-        .args(["--target", &target, "--profile", profile])
-        .args(
-            RELEASED_PROGRAMS
-                .iter()
-                .flat_map(|(name, _)| ["--bin", *name]),
-        );
+    let metadata = read_metadata(arch)?;
+    let mut build = build_command(profile);
+    build.args(["--target", &target]);
     if !arch.is_host() {
         build.env(
             arch.cargo_target_env_var("LINKER"),
             arch.toolchain_command("gcc").get_program(),
         );
     }
-    if for_tests {
-        // Use the same flags as `tests/lib.sh`. Any difference would recompile everything.
+    let is_unoptimised = UNOPTIMISED_PROFILES.contains(&profile);
+    if is_unoptimised {
         let flags = "-C target-feature=+crt-static";
         build.env(arch.cargo_target_env_var("RUSTFLAGS"), flags);
     } else {
         build.envs(reproducible::reproducible_build_env(&metadata)?);
     }
+    run_build(build)?;
+    let built = target_directory(&metadata)?.join(target);
+    if is_unoptimised {
+        read_stripped(arch, &built.join("debug"), None)
+    } else {
+        read_stripped(arch, &built.join(profile), Some(symbols))
+    }
+}
+
+/// Builds [`RELEASED_PROGRAMS`] as `cargo test` does, so that nothing is compiled twice. Returns
+/// them and the shared libraries that they load.
+pub fn build_dynamic(arch: Arch, profile: &str) -> Result<(Vec<InMemoryFile>, Vec<InMemoryFile>)> {
+    ensure!(
+        arch.is_host() && UNOPTIMISED_PROFILES.contains(&profile),
+        "--dynamic is for test images: add --profile test --arch {}",
+        Arch::host()?
+    );
+    run_build(build_command(profile))?;
+    let built = target_directory(&read_metadata(arch)?)?.join("debug");
+    let programs = RELEASED_PROGRAMS.map(|(name, _)| built.join(name));
+    let listing = run_for_stdout(Command::new("ldd").args(programs))?;
+    // A library's line reads `\tlibc.so.6 => /lib/libc.so.6 (0x7f00)`.
+    let lines = listing.lines().filter(|line| line.starts_with('\t'));
+    let paths: BTreeSet<&str> = lines
+        .filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')))
+        .collect();
+    let libraries = paths
+        .into_iter()
+        .map(|path| InMemoryFile::read_executable(path, Path::new(path)))
+        .collect::<Result<_>>()?;
+    Ok((read_stripped(arch, &built, None)?, libraries))
+}
+
+fn read_metadata(arch: Arch) -> Result<Value> {
+    let mut metadata = cargo();
+    metadata
+        .args(["metadata", "--locked", "--format-version=1"])
+        .args(["--filter-platform", &arch.rust_target_triple()]);
+    Ok(serde_json::from_str(&run_for_stdout(&mut metadata)?)?)
+}
+
+fn target_directory(metadata: &Value) -> Result<PathBuf> {
+    let directory = metadata["target_directory"].as_str().map(PathBuf::from);
+    directory.context("cargo metadata names no target directory")
+}
+
+fn build_command(profile: &str) -> Command {
+    let mut build = cargo();
+    // Build the whole workspace: selecting fewer packages would resolve different features than the
+    // tests do and rebuild dependencies.
+    build.args(["build", "--locked", "--workspace", "--profile", profile]);
+    for (name, _) in RELEASED_PROGRAMS {
+        build.args(["--bin", name]);
+    }
+    build
+}
+
+fn run_build(mut build: Command) -> Result<()> {
     let status = build.status().context("cannot run cargo")?;
     ensure!(status.success(), "cargo build failed: {status}");
+    Ok(())
+}
 
-    let directory = if for_tests { "debug" } else { profile };
-    let built = Path::new(target_directory).join(target).join(directory);
-    // Test builds keep function symbols, for the backtraces in their logs.
-    let level = if for_tests {
-        "--strip-debug"
-    } else {
-        "--strip-all"
-    };
+/// Reads the programs in `built` without their debug information, which goes below `symbols`.
+/// Without `symbols` they keep their function names, for the backtraces in a test's logs.
+fn read_stripped(arch: Arch, built: &Path, symbols: Option<&Path>) -> Result<Vec<InMemoryFile>> {
+    let level = symbols.map_or("--strip-debug", |_| "--strip-all");
     let scratch = tempfile::tempdir()?;
     let mut files = Vec::new();
     for (name, _) in RELEASED_PROGRAMS {
         let (program, stripped) = (built.join(name), scratch.path().join(name));
         let mut strip = arch.toolchain_command("strip");
         run_for_stdout(strip.args([level, "-o"]).arg(&stripped).arg(&program))?;
-        if !for_tests {
+        if let Some(symbols) = symbols {
             let debug_file = symbols.join(arch.to_string()).join(format!("{name}.debug"));
             split_debug_info(arch, &program, &debug_file, &stripped)?;
         }
