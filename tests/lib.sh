@@ -35,6 +35,13 @@ install_packages() {
     "${install[@]}" >/dev/null 2>&1 || { "${apt[@]}" update >/dev/null && "${install[@]}" >/dev/null; }
 }
 
+# simulation ARGUMENT...: `cargo test` for the optimised simulation. tests/sim/run and
+# tests/planted-bugs share this build; a planted bug is off until a test switches it on.
+simulation() {
+    (cd "$checkout" && cargo test --workspace --locked --config tests/sim/optimised.toml \
+        --features sim/planted-bugs --test simulation "$@")
+}
+
 # Runs the crates/tools/release binary from the same build as the tests.
 release() {
     (cd "$checkout" && cargo build --quiet --locked --workspace --profile test --bin release)

@@ -1,14 +1,13 @@
-//! The simulation of a shard (`sim`): every profile over many seeds. A failing seed is replayed
-//! with `SEED=n cargo test -p sim -- --nocapture PROFILE`. See tests/README.md.
+//! The simulation of a shard (`sim`): every profile over a range of seeds. A failing seed is
+//! replayed with `SEED=n cargo test -p sim -- --nocapture PROFILE`. See tests/README.md.
 
 mod gate;
 mod scenarios;
 
 use sim::{FaultProfile, Planted, number_from_env, run_seed, run_seeds_in_parallel};
 
-/// Default number of seeds. With fewer than a hundred, a missing wait for a durable vote goes
-/// undetected.
-const DEFAULT_SEEDS_PER_BUG: u64 = 128;
+/// Seeds for each profile in an unoptimised build. `tests/sim/run` runs many more.
+const DEFAULT_SEEDS: u64 = 4;
 
 /// Runs a profile. `SEED=n` runs one seed with its trace, `SEEDS=n` and `FROM=n` select a range,
 /// and `PROFILE=name` skips other profiles.
@@ -23,7 +22,7 @@ fn assert_profile_passes(profile: FaultProfile) {
         outcome.expect("this seed fails");
         return;
     }
-    let seeds = number_from_env("SEEDS").unwrap_or(DEFAULT_SEEDS_PER_BUG);
+    let seeds = number_from_env("SEEDS").unwrap_or(DEFAULT_SEEDS);
     let batch = run_seeds_in_parallel(profile, number_from_env("FROM").unwrap_or(1), seeds);
     println!("{batch}");
     let failed = batch.failures.len();
