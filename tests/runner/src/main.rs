@@ -1,9 +1,8 @@
 //! Runs the tests of all test executables in parallel. `tests/run` builds and calls it.
 //!
-//! `cargo
-//! test` runs one executable at a time with one test per core, although most process tests only
-//! wait. This runner starts tests until their CPU shares fill the machine. cargo-nextest could do
-//! that too, but compiling it takes longer than it saves, and it cannot count a test that skips
+//! `cargo test` runs one executable at a time with one test per core, although most process tests
+//! only wait. This runner starts tests until their CPU shares fill the machine. cargo-nextest could
+//! do that too, but compiling it takes longer than it saves, and it cannot count a test that skips
 //! itself at run time.
 
 use std::collections::BTreeMap;
@@ -12,7 +11,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -20,7 +19,7 @@ use clap::Parser;
 mod schedule;
 mod test;
 
-use schedule::{FULL_CORE_PERCENT, TestRequirements, TestSchedule};
+use schedule::{FULL_CORE_PERCENT, TestRequirements, TestSchedule, Tier};
 use test::{Test, TestOutcome, TestVerdict};
 
 /// Upper limit of the default for `--cores`, so that a large machine does not overload its disk.
@@ -37,6 +36,12 @@ struct Cli {
     /// File that says what each test needs
     #[arg(long)]
     schedule: PathBuf,
+    /// Run only this tier
+    #[arg(long)]
+    tier: Option<Tier>,
+    /// Start no test after this Unix time, and list those that were left out
+    #[arg(long)]
+    deadline: Option<u64>,
     /// Also run ignored tests, except measurements and the Kubernetes suite
     #[arg(long)]
     all: bool,
@@ -63,6 +68,8 @@ struct Cli {
 struct TestRunSummary {
     passed: usize,
     failed: Vec<String>,
+    /// The tests that had not started at the deadline.
+    left_out: Vec<String>,
     /// Number of skipped tests by reason.
     skipped: BTreeMap<String, usize>,
 }
@@ -75,18 +82,16 @@ fn main() -> Result<ExitCode> {
     let in_schedule = || format!("invalid schedule {}", cli.schedule.display());
     let schedule = TestSchedule::parse(&read(&cli.schedule)?).with_context(in_schedule)?;
     let tests = test::discover_tests(&read(&cli.artifacts)?)?;
-    let needs: Vec<TestRequirements> = tests
-        .iter()
-        .map(|test| schedule.requirements_for(&test.name))
-        .collect();
+    let names: Vec<&str> = tests.iter().map(|test| test.name.as_str()).collect();
     schedule
-        .check_every_rule_matched(&needs)
+        .check_every_rule_matches(&names)
         .with_context(in_schedule)?;
 
-    let mut queue: Vec<(&Test, TestRequirements)> = tests.iter().zip(needs).collect();
-    queue.retain(|(test, _)| {
-        cli.filters.is_empty() || cli.filters.iter().any(|filter| test.name.contains(filter))
-    });
+    let mut queue: Vec<(&Test, TestRequirements)> = tests
+        .iter()
+        .map(|test| (test, schedule.requirements_for(&test.name)))
+        .filter(|(test, needs)| cli.selects(test, *needs))
+        .collect();
     ensure!(!queue.is_empty(), "no test matches {:?}", cli.filters);
     let mut summary = TestRunSummary::default();
     queue.retain(|(test, needs)| {
@@ -95,7 +100,7 @@ fn main() -> Result<ExitCode> {
             .inspect(|reason| summary.record_skipped(reason))
             .is_none()
     });
-    queue.sort_by_key(|(_, needs)| (needs.exclusive, needs.rank));
+    queue.sort_by_key(|(_, needs)| needs.rank);
     run_tests_in_parallel(&cli, queue, &mut summary)?;
     summary.print(cli.note.as_deref());
     Ok(ExitCode::from(u8::from(!summary.failed.is_empty())))
@@ -117,18 +122,14 @@ fn run_tests_in_parallel(
         )?,
     };
     let capacity = cores * FULL_CORE_PERCENT;
-    let share = |needs: &TestRequirements| {
-        if needs.exclusive {
-            capacity
-        } else {
-            needs.cpu.clamp(1, capacity)
-        }
-    };
+    let share = |needs: &TestRequirements| needs.cpu.clamp(1, capacity);
     let (finished, outcomes) = mpsc::channel();
     std::thread::scope(|scope| {
         let mut free = capacity;
         while !queue.is_empty() || free < capacity {
-            if let Some(next) = queue.iter().position(|(_, needs)| share(needs) <= free) {
+            if !queue.is_empty() && cli.is_past_deadline() {
+                summary.left_out = queue.drain(..).map(|(test, _)| test.name.clone()).collect();
+            } else if let Some(next) = queue.iter().position(|(_, needs)| share(needs) <= free) {
                 let (test, needs) = queue.remove(next);
                 free -= share(&needs);
                 let finished = finished.clone();
@@ -148,6 +149,16 @@ fn run_tests_in_parallel(
 }
 
 impl Cli {
+    fn selects(&self, test: &Test, needs: TestRequirements) -> bool {
+        let is_named = self.filters.iter().any(|filter| test.name.contains(filter));
+        (is_named || self.filters.is_empty()) && self.tier.is_none_or(|tier| tier == needs.tier)
+    }
+
+    fn is_past_deadline(&self) -> bool {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.deadline.is_some_and(|end| now.as_secs() >= end)
+    }
+
     fn reason_to_skip(&self, test: &Test, needs: TestRequirements) -> Option<&'static str> {
         if test.ignored && needs.kubernetes {
             Some("needs Kubernetes; tests/cluster/run runs it")
@@ -196,6 +207,15 @@ impl TestRunSummary {
         for (reason, count) in &self.skipped {
             println!("{count} skipped: {reason}");
         }
+        // One line for each test program, so that CI's summary stays short.
+        let mut left_out = BTreeMap::<&str, usize>::new();
+        for name in &self.left_out {
+            let program = name.rsplit_once('/').map_or("", |(program, _)| program);
+            *left_out.entry(program).or_default() += 1;
+        }
+        for (program, count) in left_out {
+            println!("LEFT OUT for lack of time: {count} tests of {program}");
+        }
         for name in &self.failed {
             println!("failed: {name}");
         }
@@ -203,7 +223,7 @@ impl TestRunSummary {
             println!("{note}");
         }
         let (passed, failed) = (self.passed, self.failed.len());
-        let skipped: usize = self.skipped.values().sum();
+        let skipped = self.skipped.values().sum::<usize>() + self.left_out.len();
         println!("{passed} passed, {failed} failed, {skipped} skipped");
     }
 }

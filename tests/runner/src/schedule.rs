@@ -2,17 +2,26 @@
 //! format.
 
 use anyhow::{Context, Result, bail};
+use clap::ValueEnum;
 
 /// One core, in the unit of [`TestRequirements::cpu`].
 pub const FULL_CORE_PERCENT: u32 = 100;
+
+/// A group of tests that one command runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Tier {
+    /// The README's test command.
+    Quick,
+    /// Long fault tests, and tests that need root or other mail software.
+    Long,
+}
 
 /// A test's resource requirements and start order.
 #[derive(Clone, Copy, Debug)]
 pub struct TestRequirements {
     /// Expected CPU use, in percent of one core.
     pub cpu: u32,
-    /// The test must run exclusively.
-    pub exclusive: bool,
+    pub tier: Tier,
     pub root: bool,
     /// The test is a benchmark, so `--all` skips it.
     pub measurement: bool,
@@ -22,67 +31,80 @@ pub struct TestRequirements {
     pub rank: usize,
 }
 
-/// The parsed rules of `tests/schedule.txt` in file order: each is a test name prefix and the
-/// resource requirements of matching tests.
-pub struct TestSchedule(Vec<(String, TestRequirements)>);
+/// One line of the schedule.
+#[derive(Default)]
+struct Rule {
+    prefix: String,
+    cpu: Option<u32>,
+    tier: Option<Tier>,
+    root: bool,
+    measurement: bool,
+    kubernetes: bool,
+}
+
+/// The rules of `tests/schedule.txt` in file order.
+pub struct TestSchedule(Vec<Rule>);
 
 impl TestSchedule {
     pub fn parse(text: &str) -> Result<TestSchedule> {
         let mut rules = Vec::new();
-        for (rank, line) in text.lines().enumerate() {
-            let mut words = line
-                .split('#')
-                .next()
-                .unwrap_or_default()
-                .split_whitespace();
+        for (number, line) in (1..).zip(text.lines()) {
+            let line = line.split('#').next().unwrap_or_default();
+            let mut words = line.split_whitespace();
             let Some(prefix) = words.next() else { continue };
-            let mut needs = TestRequirements {
-                rank,
-                ..TestRequirements::DEFAULT
+            let mut rule = Rule {
+                prefix: prefix.to_owned(),
+                ..Rule::default()
             };
             for word in words {
                 match word {
-                    "alone" => needs.exclusive = true,
-                    "root" => needs.root = true,
-                    "measurement" => needs.measurement = true,
-                    "kubernetes" => needs.kubernetes = true,
+                    "quick" => rule.tier = Some(Tier::Quick),
+                    "long" => rule.tier = Some(Tier::Long),
+                    "root" => (rule.root, rule.tier) = (true, Some(Tier::Long)),
+                    "measurement" => rule.measurement = true,
+                    "kubernetes" => rule.kubernetes = true,
                     _ => {
                         let percent = word.strip_suffix('%').and_then(|n| n.parse().ok());
-                        let line = rank + 1;
-                        needs.cpu =
-                            percent.with_context(|| format!("line {line}: unknown word {word}"))?;
+                        let unknown = || format!("line {number}: unknown word {word}");
+                        rule.cpu = Some(percent.with_context(unknown)?);
                     }
                 }
             }
-            rules.push((prefix.to_owned(), needs));
+            rules.push(rule);
         }
         Ok(TestSchedule(rules))
     }
 
-    /// Returns the requirements of the first rule that matches `test`.
+    /// Takes each requirement of `test` from the first matching rule that states it.
     pub fn requirements_for(&self, test: &str) -> TestRequirements {
-        let rule = self.0.iter().find(|(prefix, _)| test.starts_with(prefix));
-        rule.map_or(TestRequirements::DEFAULT, |(_, needs)| *needs)
+        let matching = || {
+            let rules = self.0.iter().enumerate();
+            rules.filter(|(_, rule)| test.starts_with(&rule.prefix))
+        };
+        let (rank, cpu) = matching()
+            .find_map(|(rank, rule)| Some((rank, rule.cpu?)))
+            .unwrap_or((usize::MAX, FULL_CORE_PERCENT));
+        let tier = matching().find_map(|(_, rule)| rule.tier);
+        TestRequirements {
+            cpu,
+            rank,
+            tier: tier.unwrap_or(Tier::Quick),
+            root: matching().any(|(_, rule)| rule.root),
+            measurement: matching().any(|(_, rule)| rule.measurement),
+            kubernetes: matching().any(|(_, rule)| rule.kubernetes),
+        }
     }
 
-    /// Fails if a rule matched no test, for example after a test was renamed.
-    pub fn check_every_rule_matched(&self, used: &[TestRequirements]) -> Result<()> {
-        for (prefix, rule) in &self.0 {
-            if !used.iter().any(|needs| needs.rank == rule.rank) {
+    /// Fails if a rule matches no test, for example after a test was renamed. Rules for a test
+    /// program that this run did not build are not checked.
+    pub fn check_every_rule_matches(&self, tests: &[&str]) -> Result<()> {
+        for Rule { prefix, .. } in &self.0 {
+            let program: String = prefix.split_inclusive('/').take(2).collect();
+            let has_test = |start: &str| tests.iter().any(|test| test.starts_with(start));
+            if has_test(&program) && !has_test(prefix) {
                 bail!("the rule for {prefix} applies to no test: correct or remove it");
             }
         }
         Ok(())
     }
-}
-
-impl TestRequirements {
-    const DEFAULT: TestRequirements = TestRequirements {
-        cpu: FULL_CORE_PERCENT,
-        exclusive: false,
-        root: false,
-        measurement: false,
-        kubernetes: false,
-        rank: usize::MAX,
-    };
 }

@@ -6,21 +6,19 @@ use std::process::Command;
 use serde_json::json;
 
 /// A shell script that acts as a libtest executable. Its tests `meets_a` and `meets_b` pass only if
-/// they run at the same time, and `solitary` only if no other test is running.
+/// they run at the same time.
 const FAKE_TEST_EXECUTABLE_SCRIPT: &str = r#"#!/bin/sh
 case "$*" in
     --list*--ignored) echo 'slow: test'; exit ;;
-    --list*) printf '%s: test\n' fails hangs meets_a meets_b skips slow solitary; exit ;;
+    --list*) printf '%s: test\n' fails hangs meets_a meets_b passes skips slow; exit ;;
 esac
 case "$2" in
     fails) echo 'assertion failed'; exit 101 ;;
     hangs) exec sleep 600 ;;
     skips) echo 'skipped: no tool' >&2 ;;
     meets_*)
-        touch "$2" "$2.running"
-        until [ -e meets_a ] && [ -e meets_b ]; do sleep 0.05; done
-        sleep 0.5; rm "$2.running" ;;
-    solitary) sleep 0.2; ! ls ./*.running ;;
+        touch "$2"
+        until [ -e meets_a ] && [ -e meets_b ]; do sleep 0.05; done ;;
 esac
 "#;
 
@@ -77,16 +75,39 @@ fn a_hung_test_fails() {
 }
 
 #[test]
-fn light_tests_run_together_and_exclusive_test_runs_alone() {
-    let schedule = "p/unit/solitary 10% alone\np/unit/meets 25% # They wait.\n";
-    let (success, text) = run_test_runner(schedule, "meets solitary --cores=1 --timeout=60");
+fn light_tests_share_a_core() {
+    let (success, text) = run_test_runner("p/unit/meets 25% # They wait.\n", "meets --cores=1");
     assert!(success, "{text}");
-    assert!(text.ends_with("3 passed, 0 failed, 0 skipped\n"), "{text}");
+    assert!(text.ends_with("2 passed, 0 failed, 0 skipped\n"), "{text}");
+}
+
+#[test]
+fn each_test_is_in_the_first_tier_that_a_rule_gives_it() {
+    let schedule = "p/unit/ 50%\np/unit/passes quick\np/unit/ long\n";
+    for (arguments, counts) in [
+        ("--tier=quick", "1 passed, 0 failed, 0 skipped\n"),
+        (
+            "--tier=long passes fails",
+            "0 passed, 1 failed, 0 skipped\n",
+        ),
+        ("passes fails", "1 passed, 1 failed, 0 skipped\n"),
+    ] {
+        let (_, text) = run_test_runner(schedule, arguments);
+        assert!(text.ends_with(counts), "{arguments}: {text}");
+    }
+}
+
+#[test]
+fn tests_that_miss_the_deadline_are_named() {
+    let (success, text) = run_test_runner("", "fails passes --deadline=1");
+    assert!(success, "{text}");
+    assert!(text.contains("LEFT OUT for lack of time: 2 tests of p/unit\n"));
+    assert!(text.ends_with("0 passed, 0 failed, 2 skipped\n"), "{text}");
 }
 
 #[test]
 fn a_stale_rule_and_a_filter_without_a_match_are_errors() {
-    let (success, text) = run_test_runner("p/unit/renamed alone", "skips");
+    let (success, text) = run_test_runner("p/unit/renamed long", "skips");
     assert!(!success && text.contains("applies to no test"), "{text}");
     let (success, text) = run_test_runner("", "misspelt");
     assert!(!success && text.contains("no test matches"), "{text}");
