@@ -10,26 +10,19 @@ use std::time::{Duration, Instant};
 
 use free_port::free_port_on;
 
-/// Startup timeout. Knot normally starts in tenths of a second.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::{DEADLINE, skip};
+
 /// Locations of `knotd`. Debian installs it outside a regular user's `PATH`.
 const KNOTD_PATHS: [&str; 2] = ["knotd", "/usr/sbin/knotd"];
-/// Name of the environment variable that `tests/run --allow-missing` sets to skip tests that need
-/// missing programs.
-const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 
 /// Name and base64 secret of the HMAC-SHA256 key for [`Knot::start_with_updates`].
 pub const UPDATE_KEY: (&str, &str) = ("update", "b25seSBmb3IgdGVzdHMgb2YgRE5TIHVwZGF0ZXMuLi4=");
 
-/// Returns a port that is free for UDP and TCP on all addresses, or `None` if Knot is missing and
-/// skipping is allowed.
+/// Returns a port that is free for UDP and TCP on all addresses. If Knot is missing, calls
+/// [`skip`] and returns `None`.
 pub fn free_port_if_installed(addresses: &[IpAddr]) -> Option<u16> {
     if find_knotd().is_none() {
-        assert!(
-            std::env::var_os(SKIP_ENV_VAR).is_some(),
-            "knotd is missing: apt-get install knot, or set {SKIP_ENV_VAR}=1 to leave this test out"
-        );
-        eprintln!("skipped: knotd is missing");
+        skip("needs knotd (Debian package knot)");
         return None;
     }
     Some(free_port_on(addresses).unwrap())
@@ -181,7 +174,7 @@ impl Knot {
             }
             let ended = self.process.try_wait().expect("its state");
             assert!(
-                ended.is_none() && start.elapsed() < STARTUP_TIMEOUT,
+                ended.is_none() && start.elapsed() < DEADLINE,
                 "knotd on {} does not come up ({ended:?}): {out:?}",
                 self.listen
             );
