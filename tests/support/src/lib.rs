@@ -2,6 +2,7 @@
 
 pub mod fake_dns;
 pub mod knot;
+pub mod log;
 pub mod smtp_server;
 pub mod spf_cases;
 
