@@ -7,11 +7,11 @@ pub mod target;
 
 use ::doctor::{Doctor, Verdict};
 use dns::Resolver;
+use settings::Output;
 
 use crate::admin::print_json;
 use crate::failure::Failure;
-pub use crate::settings::Doctor as Args;
-use crate::settings::Output;
+pub use settings::Doctor as Args;
 
 /// Runs the checks and prints the findings.
 ///

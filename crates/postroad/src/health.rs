@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use net::health::{HealthSource, ReadinessReport};
+use settings::OptionalListenAddress;
 use tokio::net::TcpListener;
 
 use crate::failure::Failure;
 use crate::role::ReadinessProbe;
-use crate::settings::OptionalListenAddress;
 
 /// Interval at which the metrics recorder discards old data.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,8 +4,7 @@
 //! the plain definition, and list everything.
 
 use clap::{Args, Command, Id};
-
-use crate::settings::Connection;
+use settings::Connection;
 
 /// Help headings with their commands. Unknown names are skipped, and unlisted commands go under
 /// [`UNGROUPED_HEADING`].
@@ -184,10 +183,10 @@ fn hide_rare_flags(command: Command, is_node: bool) -> Command {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+    use settings::Cli;
 
     use super::*;
     use crate::admin::kubectl::Plugin;
-    use crate::settings::Cli;
 
     fn help_output_for(line: &str) -> String {
         let program = apply_help_layout(Cli::command(), false);

@@ -10,7 +10,6 @@ use tokio::net::TcpListener;
 
 use crate::failure::Failure;
 use crate::inbox_smtp::{self, MailReceiver};
-use crate::settings;
 use crate::shutdown::ShutdownSignals;
 
 /// Runs `postroad inbox` until a shutdown signal arrives.

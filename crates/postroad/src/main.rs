@@ -2,7 +2,6 @@
 //! command.
 //!
 //! ```text
-//! settings/         settings from the command line and POSTROAD_* variables
 //! up.rs             runs all roles in one process
 //! first_start.rs    the data directory of `up`: cluster id, ports, certificates
 //! dev/              `up` with an inbox as the only next hop
@@ -69,7 +68,6 @@ mod resource_dir;
 mod role;
 mod secret_files;
 mod sendmail;
-mod settings;
 mod shutdown;
 mod spool;
 mod telemetry;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use clap::CommandFactory;
 use clap_complete::Shell;
+use settings::Cli;
 
 use crate::failure::Failure;
-use crate::settings::Cli;
 
 /// Runs `postroad completions`.
 pub fn print_completions(shell: Shell) {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use resource::{ProcessHostnames, parse_hostname};
 use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
+use settings::ClientNode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config_watch::CatalogReceiver;
 use crate::failure::Failure;
-use crate::settings::{self, ClientNode};
 use crate::{health, shutdown};
 
 mod block_lists;

@@ -18,7 +18,7 @@ use crate::first_start::{self, DataDir, Node};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::spool::pickup::Pickup;
-use crate::{config_watch, console_command, health, settings, shutdown, spool, telemetry};
+use crate::{config_watch, console_command, health, shutdown, spool, telemetry};
 
 /// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
 /// disk is shared with other uses.

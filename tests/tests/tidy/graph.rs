@@ -16,6 +16,7 @@ const CRATE_LAYERS: &[&[&str]] = &[
     &["crates/cluster"],
     &["crates/accept", "crates/queue", "crates/deliver"],
     &["crates/tools"],
+    &["crates/process"],
     &["crates/postroad", "operator"],
 ];
 

@@ -13,6 +13,7 @@ use std::path::Path;
 
 use resource::dkim::PublicKey;
 use resource::{Catalog, CompiledResources, DkimKeyFile, HostnameCandidates};
+use settings::{Check, Output};
 
 use super::account::missing_http_listener_warning;
 use super::key_files;
@@ -20,7 +21,6 @@ use super::print_json;
 use super::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::secret_files::SecretReader;
-use crate::settings::{Check, Output};
 
 /// Compiles the directory and prints a summary with warnings, or the outcome for one message.
 pub fn run(settings: Check) -> Result<(), Failure> {

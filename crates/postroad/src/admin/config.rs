@@ -7,11 +7,11 @@ use resource::{Document, DocumentAudience, FeatureLevelRequirement};
 use rpc::QueueClient;
 use rpc::client::{ConfigChangeSet, ConfigView, PutError};
 use serde_json::{Value, json};
+use settings::{Apply, ConfigCommand, ConfigStatus, Output, PruneMode};
 
 use super::table::{sanitize_for_terminal, table};
 use super::{connect, print_json, prune, removal, seal_secrets};
 use crate::failure::Failure;
-use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, PruneMode};
 
 /// Interval between polls for the nodes' acknowledgements of a config revision.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);

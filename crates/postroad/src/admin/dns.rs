@@ -13,7 +13,6 @@ use resource::{
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::settings;
 
 /// Maximum bytes in one string of a TXT record. Longer values must be split in a zone file.
 const STRING_BYTES_MAX: usize = 255;

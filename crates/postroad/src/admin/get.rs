@@ -11,12 +11,12 @@ use resource::{domain_of_table_part, find_kind_by_name};
 use rpc::QueueClient;
 use rpc::client::ConfigView;
 use serde_json::{Value, json};
+use settings::{Get, Output};
 
 use super::config::{short_hash, warn_about_local_config};
 use super::table::{sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::{Get, Output};
 
 /// The kinds of config documents that the queue stores.
 const DOCUMENT_KINDS: [&str; 9] = [

@@ -7,13 +7,13 @@ use std::path::Path;
 
 use postfix_import::{Finding, Import, Input, Outcome};
 use serde_json::json;
+use settings::{ImportCommand, ImportPostfix};
 
 use super::table::{sanitize_for_terminal, shell_quote};
 use super::{new_file, print_json};
 use crate::failure::Failure;
 use crate::input;
 use crate::role::machine_host_name;
-use crate::settings::{ImportCommand, ImportPostfix};
 
 /// Maximum size of one input file in bytes, enough for a table of a million addresses.
 const FILE_BYTES_MAX: u64 = 64 << 20;

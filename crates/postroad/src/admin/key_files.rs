@@ -7,12 +7,12 @@ use resource::dkim::PublicKey;
 use resource::encode::{DkimKeyInfo, ResourceId, encode_dkim_key_document};
 use resource::seal::{SealContext, SealingKey, SealingKeys};
 use resource::{DkimKeyFile, Document};
+use settings::Apply;
 
 use crate::config_watch::read_sealing_keys;
 use crate::failure::Failure;
 use crate::first_start;
 use crate::secret_files::SECRETS_DIR_NAME;
-use crate::settings::Apply;
 
 /// Name of the key file within a Secret's directory.
 pub const PRIVATE_KEY_FILE_NAME: &str = "private.key";

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use rpc::NodeTls;
 use rpc::QueueClient;
 use rpc::client::ClientConfig;
+use settings::Connection;
 
 use crate::failure::Failure;
 use crate::first_start;
-use crate::settings::Connection;
 
 pub mod account;
 pub mod backup;

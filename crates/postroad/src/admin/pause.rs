@@ -3,6 +3,8 @@
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use settings::Output;
+use settings::pacing::{Pause, Resume, Selector};
 use util::clock::unix_ms;
 
 use super::history::text::{format_future_time, non_empty_or};
@@ -10,8 +12,6 @@ use super::names::{self, MailSelection};
 use super::table::{sanitize_for_terminal, table_with_optional_column};
 use super::{admin_user_name, connect, print_json};
 use crate::failure::Failure;
-use crate::settings::Output;
-use crate::settings::pacing::{Pause, Resume, Selector};
 
 const PAUSED_MAIL_EXPIRY_NOTE: &str = "New mail is still accepted during a pause, and paused mail still expires (spec.retry.giveUpAfterHours in the RelayCluster).\n";
 

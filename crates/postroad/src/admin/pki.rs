@@ -1,9 +1,9 @@
 //! `postroad pki`: certificates without Kubernetes.
 
 use rpc::{Role, pki};
+use settings::PkiCommand;
 
 use crate::failure::Failure;
-use crate::settings::PkiCommand;
 
 /// Creates a CA or issues a certificate, and prints the result.
 pub fn run(command: PkiCommand) -> Result<(), Failure> {

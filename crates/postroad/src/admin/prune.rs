@@ -16,11 +16,11 @@ use resource::{
 };
 use rpc::QueueClient;
 use rpc::client::{ConfigChangeSet, PutError, RemovedDomain};
+use settings::Apply;
 use util::clock::unix_ms;
 
 use super::config::{put_error_to_failure, to_wire};
 use crate::failure::Failure;
-use crate::settings::Apply;
 
 /// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
 /// the config has no leader.

@@ -7,13 +7,13 @@ use proto::ulid_bytes;
 use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use settings::{Filter, MessageSelector, Output, QueueCommand};
 use util::clock::unix_ms;
 
 use super::names::{self, MailSelection};
 use super::table::{sanitize_for_terminal, table};
 use super::{connect, item, print_json};
 use crate::failure::Failure;
-use crate::settings::{self, Filter, MessageSelector, Output, QueueCommand};
 
 pub mod action;
 pub mod content;

@@ -5,6 +5,8 @@ use resource::document::ReputationBody;
 use resource::reputation::{Sender, SenderKind};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use settings::Output;
+use settings::reputation::{EndHold, List, ReputationCommand};
 
 use super::queue::action::{action_wording, confirm_description};
 use super::suppress::tenant_restriction;
@@ -13,8 +15,6 @@ use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::reputation::counts::Counts;
 use crate::reputation::store::{self, Hold};
-use crate::settings::Output;
-use crate::settings::reputation::{EndHold, List, ReputationCommand};
 
 mod release;
 

@@ -8,11 +8,11 @@ use std::path::Path;
 use queue::ItemState;
 use queue_node::salvage::{SalvageError, SalvagedMessage, salvage};
 use serde_json::{Value, json};
+use settings::Salvage;
 
 use super::progress::ProgressLine;
 use crate::failure::Failure;
 use crate::permissions;
-use crate::settings::Salvage;
 
 /// Name of the scratch directory for copies of the queue node's metadata. The directory is removed
 /// when the salvage ends.

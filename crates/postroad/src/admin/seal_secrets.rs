@@ -8,11 +8,11 @@ use resource::encode::{self, ResourceId};
 use resource::seal::{SealContext, SealingKeys, SmartHostSecretBody};
 use resource::{CompiledResources, Document};
 use rpc::QueueClient;
+use settings::Apply;
 
 use super::key_files;
 use crate::failure::Failure;
 use crate::secret_files::{LoadedSecrets, SecretReader};
-use crate::settings::Apply;
 
 /// Timeout for getting the cluster id from the queue.
 const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);

@@ -21,7 +21,7 @@ use super::table::sanitize_for_terminal;
 use super::{password, smtp_connect};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
-use crate::{role, settings};
+use crate::role;
 use stream::{MaybeTlsStream, TlsSettings};
 
 /// Size of the socket read buffer, in bytes.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 use tokio::time::sleep;
 use util::clock::unix_ms;
 use webhook::stored::{
@@ -19,7 +20,6 @@ use webhook::stored::{
 use super::table::{format_relative_time, sanitize_for_terminal, table, truncate_text};
 use super::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 
 /// How long to retry looking up a webhook's name, because it may have just been declared.
 const NAME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use proto::v1::{ConfigNode, NodeStatus, RejectedDocument};
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
+use settings::Output;
 
 use super::config::describe_rejection;
 use super::spool::{SpoolReport, SpoolSelection};
@@ -14,7 +15,6 @@ use super::table::{format_size, sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::first_start;
-use crate::settings::{self, Output};
 
 type NodeStatusResult = (String, Result<NodeStatus, CallError>);
 

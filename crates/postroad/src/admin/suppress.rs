@@ -4,6 +4,8 @@ use std::collections::HashSet;
 
 use rpc::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
+use settings::Output;
+use settings::suppress::{Add, CauseFlag, Export, Import, List, Remove, SuppressCommand, Target};
 use suppression::{
     DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, file,
     format_rfc3339, normalize_address, normalize_tenant, sanitize_single_line,
@@ -16,10 +18,6 @@ use super::suppress_check::{ClusterConfigStatus, format_name_list, warn_of_patte
 use super::table::{sanitize_for_terminal, table, truncate_text};
 use super::{connect, print_json, suppress_file};
 use crate::failure::Failure;
-use crate::settings::Output;
-use crate::settings::suppress::{
-    Add, CauseFlag, Export, Import, List, Remove, SuppressCommand, Target,
-};
 
 /// Maximum characters of a note in a table. JSON and CSV have the full text.
 const NOTE_CHARS_MAX: usize = 60;

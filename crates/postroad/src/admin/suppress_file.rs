@@ -3,13 +3,13 @@
 use std::fs::File;
 use std::path::Path;
 
+use settings::suppress::{DateOrderFlag, Import};
 use suppression::SuppressionCause;
 use suppression::file::{self, DayMonthOrder, ImportOptions};
 
 use super::table::{format_size, sanitize_for_terminal};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
-use crate::settings::suppress::{DateOrderFlag, Import};
 
 /// Maximum file size in bytes, enough for a million rows with long notes. The file is validated in
 /// memory before anything is written.

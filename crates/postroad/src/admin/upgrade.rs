@@ -2,10 +2,10 @@
 //! possible.
 
 use proto::v1;
+use settings::UpgradeAction;
 
 use super::connect;
 use crate::failure::Failure;
-use crate::settings::{self, UpgradeAction};
 
 /// Performs the upgrade action, if any, and prints the status.
 pub async fn run(settings: settings::Upgrade) -> Result<(), Failure> {

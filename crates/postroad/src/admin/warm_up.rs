@@ -2,14 +2,14 @@
 
 use proto::v1::{WarmUpHold, WarmUpStatus, WhyRequest};
 use serde_json::{Value, json};
+use settings::Output;
+use settings::pacing::WarmUp;
 use util::clock::unix_ms;
 
 use super::history::text::format_future_time;
 use super::table::{sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::Output;
-use crate::settings::pacing::WarmUp;
 
 /// Runs `postroad warm-up`.
 ///

@@ -11,6 +11,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use proto::v1::{AdminAction, ItemRef, ItemSummary};
+use settings::Filter;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -22,7 +23,6 @@ use crate::admin::queue::action::action_wording;
 use crate::admin::queue::{item_filter, pending_action};
 use crate::admin::table::format_size;
 use crate::failure::Failure;
-use crate::settings::Filter;
 
 pub(super) const QUEUE_ACTIONS: [AdminAction; 4] = [
     AdminAction::Retry,

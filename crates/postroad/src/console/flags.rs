@@ -88,9 +88,10 @@ fn invalid_value_failure(error: clap::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use settings::Filter;
+    use settings::history::Log;
+
     use super::*;
-    use crate::settings::Filter;
-    use crate::settings::history::Log;
 
     #[test]
     fn fields_are_parsed_like_flags_and_never_as_other_flags() {

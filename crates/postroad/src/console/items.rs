@@ -7,11 +7,11 @@ use maud::{Markup, html};
 use proto::ulid_bytes;
 use proto::v1::{ItemFilter, ItemRef, ItemSummary, ListResponse};
 use rpc::{CallError, QueueClient};
+use settings::MessageSelector;
 
 use super::page::status_badge;
 use crate::admin::item;
 use crate::admin::table::truncate_text;
-use crate::settings::MessageSelector;
 
 /// Maximum items that a queue node returns per call.
 const CALL_ITEMS_MAX: usize = 1_000;

@@ -9,6 +9,7 @@ use maud::{Markup, html};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse};
 use rpc::client::HISTORY_EVENTS_MAX;
+use settings::MessageSelector;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -19,7 +20,6 @@ use crate::admin::history::timeline::connection_details;
 use crate::admin::item;
 use crate::admin::table::format_size;
 use crate::failure::Failure;
-use crate::settings::MessageSelector;
 
 /// Maximum recipients whose timelines are shown. A search by address finds the others.
 const RECIPIENTS_SHOWN_MAX: usize = 100;

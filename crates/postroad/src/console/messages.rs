@@ -10,6 +10,7 @@ use events::{Event, EventFilter, EventKind};
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use rpc::client::HISTORY_EVENTS_MAX;
+use settings::history::{Log, Search};
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -20,7 +21,6 @@ use super::{ConsoleState, refresh};
 use crate::admin::history::{self, text};
 use crate::admin::table::truncate_text;
 use crate::failure::Failure;
-use crate::settings::history::{Log, Search};
 
 const SEARCH_FORM_FIELDS: [&str; 8] = [
     "q", "result", "domain", "tenant", "class", "tag", "since", "until",

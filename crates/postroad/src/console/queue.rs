@@ -11,6 +11,7 @@ use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
 use proto::v1::{DestinationSummary, ItemSummary};
 use rpc::client::{QueueSummary, SummaryCompleteness};
+use settings::Filter;
 use util::clock::unix_ms;
 use web::{FormParams, Page, format_number};
 
@@ -26,7 +27,6 @@ use crate::admin::queue::item_filter;
 use crate::admin::table::truncate_text;
 use crate::admin::why::{self, DelayCause};
 use crate::failure::Failure;
-use crate::settings::Filter;
 
 const ITEMS_PER_PAGE: usize = 50;
 /// How long the Queue page searches for items that match a filter before it offers a link to

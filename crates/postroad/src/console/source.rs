@@ -7,12 +7,12 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
 use rpc::CallError;
+use settings::MessageSelector;
 use web::{FormParams, Page};
 
 use super::{ConsoleState, page};
 use crate::admin::admin_user_name;
 use crate::admin::queue::content::ContentStream;
-use crate::settings::MessageSelector;
 
 pub(super) fn render_source_links(id: &str) -> Markup {
     html! {

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::console::{self, ConsoleState};
 use crate::failure::Failure;
 use crate::role::{ReadinessProbe, Role};
-use crate::{first_start, inbox_smtp, settings, shutdown, up};
+use crate::{first_start, inbox_smtp, shutdown, up};
 use next_hop::DevInboxNextHop;
 
 /// The domain whose recipients simulate failures, such as `bounce@` and `defer@`.

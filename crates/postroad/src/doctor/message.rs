@@ -7,13 +7,13 @@ use ::doctor::Verdict;
 use checks::{Finding, Severity};
 use dns::Resolver;
 use serde_json::{Value, json};
+use settings::Output;
 
 use super::Args;
 use crate::admin::print_json;
 use crate::admin::table::{sanitize_for_terminal, table};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
-use crate::settings::Output;
 
 /// Maximum size of the message file in bytes. Equal to the limit of `postroad send`, and more than
 /// large receivers accept.

@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
+use settings::{DEFAULT_DATA_DIR, DEV_DATA_DEFAULT};
+
 use super::{DataDir, io_failure, lock, open_locked, running};
 use crate::failure::Failure;
 use crate::permissions;
-use crate::settings::{DEFAULT_DATA_DIR, DEV_DATA_DEFAULT};
 
 /// Name of the file that marks a data directory as belonging to `postroad dev`.
 const DEV_MARKER_FILE: &str = "DEV";

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use dns::Resolver;
 use futures::future::{FutureExt, OptionFuture, TryFutureExt, try_join};
 use rpc::QueueClient;
+use settings::NameServers;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +16,6 @@ use super::{
 use crate::config_watch::{self, CatalogReceiver, ConfigReceivers};
 use crate::failure::Failure;
 use crate::permissions;
-use crate::settings::{self, NameServers};
 use crate::telemetry;
 
 /// Runs `postroad delivery`.

@@ -8,6 +8,7 @@ use ::edge::ClientAddressSource;
 use futures::future::OptionFuture;
 use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
+use settings::Source;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -16,9 +17,8 @@ use super::{
 };
 use crate::config_watch::{self, CatalogReceiver};
 use crate::failure::Failure;
-use crate::settings::Source;
 use crate::spool::pickup::Pickup;
-use crate::{settings, telemetry};
+use crate::telemetry;
 
 /// The server-to-server SMTP port. Password guessers try it first, so only an EdgePool can enable
 /// logins on it, per listener.

@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 
 use rpc::Identity;
 use rpc::client::ClientConfig;
+use settings::Disk;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -13,7 +14,6 @@ use crate::failure::Failure;
 use crate::permissions;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::reputation;
-use crate::settings::{self, Disk};
 use crate::telemetry;
 
 /// Runs `postroad queue`.

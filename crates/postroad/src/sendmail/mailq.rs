@@ -6,11 +6,11 @@ use std::io::ErrorKind;
 
 use message::escape::single_line;
 use proto::v1::{ItemFilter, ItemSummary};
+use settings::Connection;
 
 use super::error::SendmailError;
 use crate::admin::{self, item};
 use crate::failure::Failure;
-use crate::settings::Connection;
 use crate::spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 
 /// Maximum queue items listed, which bounds time and memory. The last line counts all messages.

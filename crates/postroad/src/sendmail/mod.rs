@@ -25,7 +25,6 @@ mod smtp_output;
 mod user;
 
 use crate::failure::Failure;
-use crate::settings;
 use crate::spool::{PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
 use crate::{admin, out, role};
 use compose::InputMessage;

@@ -4,14 +4,6 @@ use clap::{Arg, Command, CommandFactory};
 
 use super::{markdown_table, page_header, sort_rows_by_name};
 
-#[allow(
-    dead_code,
-    unused_imports,
-    reason = "only its commands are printed here"
-)]
-#[path = "../../../../crates/postroad/src/settings/mod.rs"]
-mod postroad;
-
 #[allow(dead_code, reason = "only its commands are printed here")]
 #[path = "../../../../operator/src/settings.rs"]
 mod operator;
@@ -25,14 +17,14 @@ const SHARED_FLAG_THRESHOLD: usize = 6;
 
 pub fn render_page() -> String {
     let mut page = page_header(
-        "`crates/postroad/src/settings` and `operator/src/settings.rs`",
+        "`crates/process/settings` and `operator/src/settings.rs`",
         "Commands",
         "Every node flag can also be set with an environment variable; the flag takes precedence. \
          Separate multiple values with commas. Sizes accept the units KiB, MiB,\nGiB and TiB. \
          `--help` and `--version` work with every command. On Kubernetes, use the [kubectl \
          plugin](../operations/kubectl.md).",
     );
-    let (program, operator) = (postroad::Cli::command(), operator::Cli::command());
+    let (program, operator) = (settings::Cli::command(), operator::Cli::command());
     let mut commands = Vec::new();
     for program in [&program, &operator] {
         collect_commands(program, program.get_name().to_owned(), &mut commands);

@@ -7,6 +7,7 @@ use resource::document::AccountBody;
 use resource::encode::API_KEY_HASHES_MAX;
 use sasl::api_key::{AccountTag, ApiKey, ApiKeyHash};
 use serde_json::{Value, json};
+use settings::{AccountKey, Output};
 
 use super::directory::AccountFileDirectory;
 use super::rollout::RolloutStatus;
@@ -14,7 +15,6 @@ use super::{Handout, account_key, print_result, yaml_edit};
 use crate::admin::print_json;
 use crate::failure::Failure;
 use crate::secret_files::SECRETS_DIR_NAME;
-use crate::settings::{AccountKey, Output};
 
 /// Generates a key for an account. The thread's generator is cryptographically secure.
 pub fn generate(namespace: &str, name: &str) -> ApiKey {

@@ -21,14 +21,12 @@ use resource::encode::{self, AccountSecret, ResourceId};
 use resource::{DocumentKey, DocumentKind, SubmissionAccountSpec};
 use sasl::{ScramVerifier, Secret};
 use serde_json::{Value, json};
+use settings::{AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output};
 
 use super::table::{sanitize_for_terminal, table};
 use super::{password, print_json};
 use crate::failure::Failure;
 use crate::first_start;
-use crate::settings::{
-    AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
-};
 pub(super) use api_key::{api_key_fingerprints, describe_api_keys, missing_http_listener_warning};
 use client_settings::ClientSettings;
 use directory::AccountFileDirectory;

@@ -9,10 +9,10 @@ pub mod save;
 use std::path::{Path, PathBuf};
 
 use rpc::QueueClient;
+use settings::{Connection, Directories};
 
 use crate::failure::Failure;
 use crate::first_start::{seal_dir, tls_dir};
-use crate::settings::{Connection, Directories};
 
 /// A folder of the archive and its local directory.
 struct BackupFolder {

@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use settings::Restore;
 use suppression::file::{self, ImportOptions};
 use util::clock::unix_ms;
 
@@ -15,7 +16,6 @@ use super::{backup_folders, cluster_keys, connect_without_dev_fallback};
 use crate::admin::table::sanitize_for_terminal;
 use crate::admin::{new_file, suppress};
 use crate::failure::Failure;
-use crate::settings::Restore;
 
 /// How long a restore waits for a new cluster to be able to store suppressions.
 const STORAGE_VERSION_WAIT: Duration = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use rpc::QueueClient;
+use settings::Backup;
 use suppression::{SuppressionEntry, SuppressionTable, file};
 use util::clock::unix_ms;
 
@@ -23,7 +24,6 @@ use crate::failure::Failure;
 use crate::input;
 use crate::resource_dir;
 use crate::secret_files::alias_file_path;
-use crate::settings::Backup;
 
 /// Prefix of the config writer names (owners of config documents) that queue nodes use to store
 /// their own state, such as delivery pauses.

@@ -9,6 +9,7 @@ use message::header::split_fields;
 use message::mime::decode_header_text;
 use resource::{Catalog, RecipientDisposition, describe_unserved_mail};
 use serde::Serialize;
+use settings::{Check, Output};
 
 use super::summary::describe_route;
 use crate::admin::history::text::non_empty_or;
@@ -16,7 +17,6 @@ use crate::admin::print_json;
 use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::secret_files::SECRETS_DIR_NAME;
-use crate::settings::{Check, Output};
 
 /// The outcome for one message. This is also the JSON output.
 #[derive(Debug, Serialize)]

@@ -8,6 +8,8 @@ use events::{Event, EventFilter, EventId, EventKind};
 use futures::future::{select_all, try_join_all};
 use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
+use settings::Output;
+use settings::history::Log;
 
 use super::text::{format_event_detail, format_subject_and_tags, format_time, non_empty_or};
 use super::{CATCH_UP_PAUSE, HOUR_MS};
@@ -17,8 +19,6 @@ use crate::admin::names::{self, MailSelection};
 use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::out;
-use crate::settings::Output;
-use crate::settings::history::Log;
 
 /// Number of events shown when neither `--since` nor `--limit` is given: a few screens.
 const DEFAULT_EVENT_LIMIT: usize = 100;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use events::EventFilter;
 pub use events::text;
+use settings::TimeArgument;
+use settings::history::Search;
 use util::clock::unix_ms;
 
 use crate::failure::Failure;
-use crate::settings::TimeArgument;
-use crate::settings::history::Search;
 
 mod accounts;
 pub mod log;

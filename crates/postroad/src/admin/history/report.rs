@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use events::{Event, EventCounts, EventKind, Reason, ReportDimension, ReportQuery, ReportTable};
 use serde_json::{Value, json};
+use settings::history::{Report, ReportGrouping, ReportOutput};
 use suppression::file::escape_cell;
 
 use super::accounts;
@@ -13,7 +14,6 @@ use crate::admin::names::{self, MailSelection};
 use crate::admin::table::{sanitize_for_terminal, table};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::history::{Report, ReportGrouping, ReportOutput};
 
 /// Number of rows in a table grouped by domain or tag when `--top` is not given: one screen.
 const DEFAULT_TOP_ROWS: usize = 50;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum;
 use resource::{parse_domain, parse_hostname};
 use sasl::Secret;
+use settings::{Provider, SmartHostRelay, Up};
 
 use super::inputs::{self, SmartHost};
 use super::templates;
@@ -15,7 +16,6 @@ use crate::admin::password;
 use crate::failure::Failure;
 use crate::resource_dir::FileTexts;
 use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE, validate_single_line};
-use crate::settings::{Provider, SmartHostRelay, Up};
 
 /// Name of the directory for generated resources, inside the data directory.
 const GENERATED_CONFIG_DIR: &str = "generated-config";

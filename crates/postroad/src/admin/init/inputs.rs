@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use clap::ValueEnum;
 use resource::{SmartHostProvider, parse_dns_label, parse_domain, parse_hostname};
 use sasl::Secret;
+use settings::{Init, Provider};
 
 use crate::admin::password;
 use crate::failure::Failure;
 use crate::secret_files::validate_single_line;
-use crate::settings::{Init, Provider};
 
 const SUBMISSION_PORT: u16 = 587;
 /// Providers per line, chosen so that the list fits in 80 columns.

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use ::doctor::Record;
 use resource::DkimAlgorithm;
+use settings::{DEFAULT_DATA_DIR, DEFAULT_DKIM_SELECTOR, Init};
 
 use super::account::{self, InitialAccount};
 use super::table::shell_quote;
@@ -15,7 +16,6 @@ use super::{dkim, new_file};
 use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE};
-use crate::settings::{DEFAULT_DATA_DIR, DEFAULT_DKIM_SELECTOR, Init};
 use inputs::InitInputs;
 
 /// Runs `postroad init`. Writes nothing until all inputs are collected and valid.

@@ -1,9 +1,9 @@
 //! The commented resources that `init` writes. Values are quoted as JSON, which is valid YAML.
 
 use serde_json::json;
+use settings::DEFAULT_DKIM_SELECTOR;
 
 use super::inputs::{InitInputs, SmartHost};
-use crate::settings::DEFAULT_DKIM_SELECTOR;
 
 pub const DKIM_SECRET_NAME: &str = "dkim";
 pub const PROVIDER_SECRET_NAME: &str = "provider";

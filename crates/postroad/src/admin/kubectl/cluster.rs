@@ -3,11 +3,11 @@
 use std::process::Stdio;
 
 use serde_json::Value;
+use settings::Kube;
 use tokio::process::Command;
 
 use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
-use crate::settings::Kube;
 
 /// The operator's default namespace. All namespaces are never searched, because anyone could label
 /// a pod like the operator and receive the user's token.

@@ -18,10 +18,10 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use rpc::client::GatewayConnection;
 use rpc::{CallError, QueueClient};
+use settings::{Cli, Connection, DEFAULT_DATA_DIR, Kube};
 
 use super::table::sanitize_for_terminal;
 use crate::failure::{Failure, QUEUE_UNREACHABLE_ADVICE};
-use crate::settings::{Cli, Connection, DEFAULT_DATA_DIR, Kube};
 
 pub mod bundle;
 mod cluster;

@@ -164,8 +164,9 @@ fn exec_credential_cluster_info(cluster: &KubectlCluster) -> Result<Value, Failu
 
 #[cfg(test)]
 mod tests {
+    use settings::Kube;
+
     use super::*;
-    use crate::settings::Kube;
 
     async fn token_for_kubeconfig_user(user: Value) -> Result<Option<String>, Failure> {
         let dir = tempfile::tempdir().unwrap();

@@ -6,13 +6,13 @@ use std::io::{BufRead, IsTerminal, Write};
 use events::OTHER_TENANTS_NOTE;
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
 use serde_json::json;
+use settings::Output;
 
 use super::{find_items, has_other_tenants, pending_action};
 use crate::admin::progress::ProgressLine;
 use crate::admin::table::{format_size, sanitize_for_terminal};
 use crate::admin::{admin_user_name, connect, print_json};
 use crate::failure::Failure;
-use crate::settings::{self, Output};
 
 /// Maximum items per action. Larger selections must be split or narrowed.
 const ACT_ITEMS_MAX: usize = 1_000_000;

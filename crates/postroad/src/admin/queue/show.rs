@@ -7,6 +7,7 @@ use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
+use settings::Output;
 use util::clock::unix_ms;
 
 use crate::admin::history::timeline::{format_recipients, format_send_options};
@@ -16,7 +17,6 @@ use crate::admin::item::{
 use crate::admin::table::{format_relative_time, format_size, sanitize_for_terminal};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::{self, Output};
 
 /// Timeout for the event history query, so that a slow history does not hold up the output.
 const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);

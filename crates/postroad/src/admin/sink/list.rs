@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
 use serde_json::{Value, json};
+use settings::Output;
 use util::clock::unix_ms;
 use webhook::stored::{
     CURSOR_KEY_PREFIX, Cursor, DEAD_LETTER_PREFIX, LEASE_RECORD_KEY, LeaseRecord, ShardRecords,
@@ -12,7 +13,6 @@ use webhook::stored::{
 use crate::admin::print_json;
 use crate::admin::table::{format_time_span, sanitize_for_terminal, table};
 use crate::failure::Failure;
-use crate::settings::Output;
 
 /// Milliseconds without renewal after which a webhook lease is shown as unowned. Twice the takeover
 /// time, because two different clocks are compared.

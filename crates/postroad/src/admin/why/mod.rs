@@ -12,6 +12,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use settings::pacing::{Why, WhyCommandTarget};
+use settings::{MessageSelector, Output};
 use suppression::{SuppressionEntry, SuppressionTable};
 use util::clock::unix_ms;
 
@@ -20,8 +22,6 @@ use super::spool::{SpoolReport, SpoolSelection};
 use super::table::sanitize_for_terminal;
 use super::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::pacing::{Why, WhyCommandTarget};
-use crate::settings::{MessageSelector, Output};
 
 mod display;
 mod domain;

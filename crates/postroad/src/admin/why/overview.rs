@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use settings::Output;
+use settings::pacing::Why;
 use util::clock::unix_ms;
 
 use super::finding::DelayFinding;
@@ -14,8 +16,6 @@ use crate::admin::spool::{SpoolReport, SpoolSelection};
 use crate::admin::table::{sanitize_for_terminal, table, truncate_text};
 use crate::admin::{names, print_json};
 use crate::failure::Failure;
-use crate::settings::Output;
-use crate::settings::pacing::Why;
 
 /// Maximum domains explained. Each may cost a scan of the queue.
 const EXPLAINED_DOMAINS_MAX: usize = 10;

@@ -5,6 +5,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
+use settings::TimeArgument;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 use webhook::stored::{Action, DeadLetter, ShardRecords};
@@ -18,7 +19,6 @@ use crate::console::page::{
 };
 use crate::console::reports::paging::paginate_rows;
 use crate::failure::Failure;
-use crate::settings::TimeArgument;
 
 const WEBHOOK_PAGE_PATH: &str = "/applications/webhook";
 

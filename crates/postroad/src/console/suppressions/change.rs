@@ -5,6 +5,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
+use settings::suppress::SUPPRESSION_DAYS_MAX;
 use suppression::file::{self, ImportOptions};
 use suppression::{
     DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, normalize_class,
@@ -20,7 +21,6 @@ use crate::console::ConsoleState;
 use crate::console::domains::resources::run_blocking;
 use crate::console::page::{http_status_for_failure, page_response};
 use crate::failure::Failure;
-use crate::settings::suppress::SUPPRESSION_DAYS_MAX;
 
 /// Maximum import problems listed on the page: one screen.
 const PROBLEMS_SHOWN_MAX: usize = 20;

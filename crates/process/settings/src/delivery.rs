@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{AdminListen, ClientNode, LogAddresses, MailName, NameServers};
+use crate::{AdminListen, ClientNode, LogAddresses, MailName, NameServers};
 
 /// Settings of a delivery node.
 #[derive(Debug, Args)]

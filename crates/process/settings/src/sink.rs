@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 
-use super::moment::TimeArgument;
-use super::{Connection, Output};
+use crate::moment::TimeArgument;
+use crate::{Connection, Output};
 
 /// `postroad webhook`.
 #[derive(Debug, Subcommand)]

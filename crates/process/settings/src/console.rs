@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{Connection, OptionalListenAddress, parse_listen_address};
+use crate::{Connection, OptionalListenAddress, parse_listen_address};
 
 type ParseError = Box<dyn Error + Send + Sync>;
 

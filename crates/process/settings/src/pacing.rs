@@ -6,8 +6,8 @@ use std::str::FromStr;
 use clap::Args;
 use jiff::{Span, SpanRelativeTo};
 
-use super::filter::{destination, tenant};
-use super::{Connection, MessageSelector, Output};
+use crate::filter::{destination, tenant};
+use crate::{Connection, MessageSelector, Output};
 
 /// Selects the mail to pause or resume. Mail must match all of the given filters.
 #[derive(Debug, Args)]

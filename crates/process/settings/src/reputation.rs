@@ -2,8 +2,8 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::filter::tenant;
-use super::{Connection, Output};
+use crate::filter::tenant;
+use crate::{Connection, Output};
 
 /// `postroad reputation`.
 #[derive(Debug, Subcommand)]

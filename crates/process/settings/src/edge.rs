@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{
+use crate::{
     AdminListen, ClientAddresses, ClientNode, LogAddresses, MailName, MailTls, NameServers,
     SpoolFlag, parse_listen_address,
 };

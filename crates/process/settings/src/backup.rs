@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Connection;
+use crate::Connection;
 
 /// Directories to back up or restore, in addition to the keys in the data directory of `postroad
 /// up`.

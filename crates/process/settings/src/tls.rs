@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::parse_listen_address;
+use crate::parse_listen_address;
 
 /// TLS options for SMTP clients.
 #[derive(Clone, Debug, Args)]

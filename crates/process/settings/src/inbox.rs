@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::parse_listen_address;
+use crate::parse_listen_address;
 
 /// Settings of `inbox`.
 #[derive(Debug, Args)]

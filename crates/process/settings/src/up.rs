@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{
+use crate::{
     ClientAddresses, Disk, LogAddresses, MailName, MailTls, OptionalListenAddress, ResolverFlags,
     SpoolFlag, WebListen, parse_listen_address,
 };

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Connection, Output};
+use crate::{Connection, Output};
 
 /// The default name of the config writer: the owner recorded for the documents that `postroad
 /// apply` stores.

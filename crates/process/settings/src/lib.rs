@@ -1,8 +1,10 @@
 //! Settings from the command line and the environment. Every node setting has a flag and a
 //! `POSTROAD_*` variable; the flag takes precedence.
 //!
-//! This module uses no runtime code, because `gen` compiles it to generate
-//! `docs/reference/commands.md`.
+//! `gen` writes `docs/reference/commands.md` from this crate, which therefore does not depend on
+//! the nodes or the queue client.
+
+#![allow(missing_docs, reason = "clap turns doc comments into help texts")]
 
 use std::path::PathBuf;
 use std::str::FromStr;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use queue::ClusterId;
 
-use super::{
+use crate::{
     AdminListen, ByteSize, InitialClusterMember, LogAddresses, MailName, QueueCommand,
     parse_listen_address,
 };
@@ -104,10 +104,10 @@ pub struct QueueNode {
     pub listen: SocketAddr,
     /// Address to advertise to other queue nodes [default: this node's address in
     /// --initial-cluster]
-    #[arg(long, env = "POSTROAD_ADVERTISE", value_parser = super::value::parse_remote_address, value_name = "HOST:PORT")]
+    #[arg(long, env = "POSTROAD_ADVERTISE", value_parser = crate::value::parse_remote_address, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
     /// Address to advertise to clients [default: the host of --advertise with the port of --listen]
-    #[arg(long, env = "POSTROAD_ADVERTISE_CLIENT", value_parser = super::value::parse_remote_address, value_name = "HOST:PORT")]
+    #[arg(long, env = "POSTROAD_ADVERTISE_CLIENT", value_parser = crate::value::parse_remote_address, value_name = "HOST:PORT")]
     pub advertise_client: Option<String>,
     /// Number of queue shards, a power of two up to 256; cannot be changed after the cluster is
     /// created

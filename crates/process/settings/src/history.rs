@@ -8,8 +8,8 @@ use events::{EventKind, ReportDimension};
 use message::Mailbox;
 use message::labels::{LabelError, Labels};
 
-use super::filter::destination;
-use super::{Connection, Output, TimeArgument};
+use crate::filter::destination;
+use crate::{Connection, Output, TimeArgument};
 
 /// Maximum messages that one `postroad trace` shows. Each needs its own history search.
 const TRACE_MESSAGES_MAX: i64 = 1_000;

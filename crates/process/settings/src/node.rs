@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::OptionalListenAddress;
+use crate::OptionalListenAddress;
 
 /// Options common to edge and delivery nodes.
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub struct ClientNode {
         env = "POSTROAD_QUEUE",
         value_delimiter = ',',
         required = true,
-        value_parser = super::value::parse_remote_address,
+        value_parser = crate::value::parse_remote_address,
         value_name = "HOST:PORT"
     )]
     pub queue: Vec<String>,

@@ -31,7 +31,7 @@ pub struct DkimGenerate {
     #[arg(long, value_enum, default_value = "rsa")]
     pub algorithm: KeyAlgorithm,
     /// Name of the Secret [default: selector and domain, joined by hyphens]
-    #[arg(long, value_parser = super::account::parse_kubernetes_name, value_name = "NAME")]
+    #[arg(long, value_parser = crate::account::parse_kubernetes_name, value_name = "NAME")]
     pub secret: Option<String>,
 }
 

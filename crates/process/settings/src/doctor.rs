@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Output;
+use crate::Output;
 
 /// Options of `postroad doctor`.
 #[derive(Debug, Args)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 
-use super::{Connection, Output};
+use crate::{Connection, Output};
 
 /// Maximum value of `--days`: ten years, the same limit as for automatic suppressions.
 pub const SUPPRESSION_DAYS_MAX: i64 = 3_650;

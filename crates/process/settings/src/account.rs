@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Subcommand};
 
-use super::{DEFAULT_DATA_DIR, Output};
+use crate::{DEFAULT_DATA_DIR, Output};
 
 /// Maximum length of a Kubernetes name (RFC 1123).
 const LABEL_BYTES_MAX: usize = 63;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::parse_listen_address;
+use crate::parse_listen_address;
 
 /// The default data directory of `postroad dev`. It differs from that of `postroad up`, so that
 /// both can run in the same working directory.

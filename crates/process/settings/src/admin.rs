@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use keys::Role;
 
-use super::{DEFAULT_DATA_DIR, Filter, Login, MessageSelector};
+use crate::{DEFAULT_DATA_DIR, Filter, Login, MessageSelector};
 
 /// Queue connection options. The default is the queue of `postroad up` in the default data
 /// directory.
