@@ -17,10 +17,10 @@ use resource::document::is_queue_internal;
 use resource::{Catalog, ConfigDocumentStore, DocumentKey};
 use rpc::QueueClient;
 use rpc::client::{ConfigStream, ConfigUpdate};
+use terminal::Failure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::Failure;
 use crate::resource_dir::WatchedDir as Files;
 use crate::resource_dir::socket;
 use crate::secret_files::SECRETS_DIR_NAME;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use rpc::QueueClient;
 use settings::{OptionalListenAddress, WebListen};
+use terminal::Failure;
 use tokio::net::TcpListener;
 use web::{AccessGuard, LoginSecrets, SiteLayout};
 
 use crate::admin::{self, kubectl};
 use crate::console::{self, ConsoleState};
-use crate::failure::Failure;
 use crate::shutdown::ShutdownSignals;
 
 /// Default port of the web console. Port 8025 is taken by `postroad dev`, and by the health

@@ -8,9 +8,9 @@ pub mod target;
 use ::doctor::{Doctor, Verdict};
 use dns::Resolver;
 use settings::Output;
+use terminal::Failure;
+use terminal::out::print_json;
 
-use crate::admin::print_json;
-use crate::failure::Failure;
 pub use settings::Doctor as Args;
 
 /// Runs the checks and prints the findings.

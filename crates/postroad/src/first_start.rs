@@ -26,8 +26,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use terminal::Failure;
 
-use crate::failure::Failure;
 use crate::permissions;
 
 pub use dev::{open_dev_data_dir, resolve_data_dir};

@@ -8,9 +8,9 @@ use std::time::Duration;
 use metrics_exporter_prometheus::PrometheusHandle;
 use net::health::{HealthSource, ReadinessReport};
 use settings::OptionalListenAddress;
+use terminal::Failure;
 use tokio::net::TcpListener;
 
-use crate::failure::Failure;
 use crate::role::ReadinessProbe;
 
 /// Interval at which the metrics recorder discards old data.

@@ -6,9 +6,9 @@ use inbox::TenantInboxes;
 use message::{EnhancedCode, Envelope, Reply};
 use resource::CAUGHT_TENANT_PREFIX;
 use smtp::server::Answer;
+use terminal::Failure;
 use tokio::net::TcpListener;
 
-use crate::failure::Failure;
 use crate::inbox_smtp::{self, MailReceiver};
 use crate::shutdown::ShutdownSignals;
 

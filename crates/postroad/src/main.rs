@@ -16,9 +16,6 @@
 //! health.rs         serves readiness and metrics over HTTP
 //! threads.rs        Tokio runtime setup
 //! exit_code.rs      exit codes
-//! failure.rs        the top-level error
-//! input.rs          reads files and standard input up to a size limit
-//! out.rs            writes to standard output, tolerating a closed pipe
 //! doctor.rs         checks the DNS records of a domain and of the relay
 //! console/          the pages of the web console, served by console_command.rs
 //! inbox_command.rs  the server for `delivery.catch`
@@ -33,16 +30,15 @@
 //!                   account, check, pki; kubectl/ is the plugin
 //! ```
 
+// Replaces the standard `print!` family of macros.
+#[macro_use]
+extern crate terminal;
+
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-
-// Declare the `out` module first, so that its `print!` and `println!` macros shadow the standard
-// library's in all later modules.
-#[macro_use]
-mod out;
 
 mod account_events;
 mod admin;
@@ -53,13 +49,11 @@ mod describe;
 mod dev;
 mod doctor;
 mod exit_code;
-mod failure;
 mod first_start;
 mod health;
 mod help;
 mod inbox_command;
 mod inbox_smtp;
-mod input;
 mod manuals;
 mod permissions;
 mod queue_config;
@@ -75,8 +69,9 @@ mod threads;
 mod up;
 
 use admin::kubectl::{self, Plugin};
-use failure::Failure;
 use settings::{Cli, Command, Queue};
+use terminal::Failure;
+use terminal::out::flush_stdout;
 
 /// The version and the commit, set by `build.rs`.
 const VERSION: &str = env!("POSTROAD_VERSION");
@@ -115,7 +110,7 @@ fn main() -> ExitCode {
             }
             // Nothing depends on a node's standard output, so ignore write errors for nodes.
             let outcome = outcome.and_then(|()| {
-                out::flush_stdout().or_else(|lost| if is_node { Ok(()) } else { Err(lost) })
+                flush_stdout().or_else(|lost| if is_node { Ok(()) } else { Err(lost) })
             });
             // After an orderly shutdown, the remaining tasks have nothing important to finish.
             runtime.shutdown_background();
@@ -129,7 +124,12 @@ fn main() -> ExitCode {
             // Redact private keys, because errors quote invalid input, and a setting or file may
             // contain a misplaced key.
             eprintln!("postroad: {}", keys::redact_keys(&failure.to_string()));
-            failure.exit_code()
+            let (code, ..) = match failure {
+                Failure::Failed(_) | Failure::Forbidden(_) => exit_code::FAILED,
+                Failure::Usage(_) => exit_code::USAGE,
+                Failure::Unreachable(_) => exit_code::UNREACHABLE,
+            };
+            ExitCode::from(code)
         }
     }
 }

@@ -5,8 +5,7 @@ use std::path::Path;
 use clap::CommandFactory;
 use clap_complete::Shell;
 use settings::Cli;
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// Runs `postroad completions`.
 pub fn print_completions(shell: Shell) {

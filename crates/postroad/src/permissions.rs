@@ -17,8 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::Mode;
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// The permission bits for group and others.
 const GROUP_AND_OTHERS_MODE_BITS: u32 = 0o077;

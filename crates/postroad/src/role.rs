@@ -9,11 +9,11 @@ use resource::{ProcessHostnames, parse_hostname};
 use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 use settings::ClientNode;
+use terminal::Failure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config_watch::CatalogReceiver;
-use crate::failure::Failure;
 use crate::{health, shutdown};
 
 mod block_lists;

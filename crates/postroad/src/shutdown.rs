@@ -5,11 +5,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use terminal::Failure;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::Failure;
 use crate::role::{ReadinessProbe, Role};
 
 /// Interval between readiness checks at startup.

@@ -7,13 +7,13 @@ use std::fmt;
 use message::escape;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use settings::{Command, LogFormat, Logs};
+use terminal::Failure;
 use tracing::subscriber::set_global_default;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::describe::{CPU_SECONDS, Metric, OLDER_NAMES};
-use crate::failure::Failure;
 
 /// Log filter for nodes, unless `POSTROAD_LOG` is set. Hides verbose logs from libraries.
 const NODE_LOG_FILTER: &str =

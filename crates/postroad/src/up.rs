@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use resource::AuthUse;
 use rpc::client::{ClientConfig, InProcessNodeRegistry};
 use rpc::{NodeTls, QueueClient};
+use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::init::from_settings::GeneratedConfig;
 use crate::config_watch::CatalogReceiver;
-use crate::failure::Failure;
 use crate::first_start::{self, DataDir, Node};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};

@@ -14,12 +14,12 @@ use std::path::Path;
 use resource::dkim::PublicKey;
 use resource::{Catalog, CompiledResources, DkimKeyFile, HostnameCandidates};
 use settings::{Check, Output};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::sanitize_for_terminal;
 
 use super::account::missing_http_listener_warning;
 use super::key_files;
-use super::print_json;
-use super::table::sanitize_for_terminal;
-use crate::failure::Failure;
 use crate::secret_files::SecretReader;
 
 /// Compiles the directory and prints a summary with warnings, or the outcome for one message.

@@ -8,10 +8,11 @@ use rpc::QueueClient;
 use rpc::client::{ConfigChangeSet, ConfigView, PutError};
 use serde_json::{Value, json};
 use settings::{Apply, ConfigCommand, ConfigStatus, Output, PruneMode};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 
-use super::table::{sanitize_for_terminal, table};
-use super::{connect, print_json, prune, removal, seal_secrets};
-use crate::failure::Failure;
+use super::{connect, prune, removal, seal_secrets};
 
 /// Interval between polls for the nodes' acknowledgements of a config revision.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -11,8 +11,7 @@ use resource::{
     DnsPublishMode, DnsPurpose, DnsRecord, DnsState, RelayDomainSpec, RelayDomainStatus, dkim,
 };
 use serde::{Deserialize, Serialize};
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// Maximum bytes in one string of a TXT record. Longer values must be split in a zone file.
 const STRING_BYTES_MAX: usize = 255;
@@ -178,7 +177,7 @@ fn text(item: &Item) -> String {
         for found in others {
             out += &format!(
                 "  found:       {}\n",
-                super::table::sanitize_for_terminal(found)
+                terminal::table::sanitize_for_terminal(found)
             );
         }
         if record.purpose == DnsPurpose::SPF && record.state == DnsState::Mismatch {

@@ -12,11 +12,12 @@ use rpc::QueueClient;
 use rpc::client::ConfigView;
 use serde_json::{Value, json};
 use settings::{Get, Output};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 
 use super::config::{short_hash, warn_about_local_config};
-use super::table::{sanitize_for_terminal, table};
-use super::{connect, print_json};
-use crate::failure::Failure;
+use super::connect;
 
 /// The kinds of config documents that the queue stores.
 const DOCUMENT_KINDS: [&str; 9] = [

@@ -8,11 +8,11 @@ use std::path::Path;
 use postfix_import::{Finding, Import, Input, Outcome};
 use serde_json::json;
 use settings::{ImportCommand, ImportPostfix};
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, shell_quote};
+use terminal::{Failure, input};
 
-use super::table::{sanitize_for_terminal, shell_quote};
-use super::{new_file, print_json};
-use crate::failure::Failure;
-use crate::input;
+use super::new_file;
 use crate::role::machine_host_name;
 
 /// Maximum size of one input file in bytes, enough for a table of a million addresses.

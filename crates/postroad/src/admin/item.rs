@@ -8,12 +8,11 @@ use events::text::format_subject_and_tags;
 use proto::ulid;
 use proto::v1::{ItemRef, ItemSummary};
 use serde_json::{Value, json};
-use util::clock::unix_ms;
-
-use crate::admin::table::{
+use terminal::table::{
     format_relative_time, format_size, format_time_span, sanitize_for_terminal, table,
     truncate_text,
 };
+use util::clock::unix_ms;
 
 /// Column headings for the queue item table whose rows [`table_row`] builds.
 pub const ITEM_TABLE_COLUMNS: [&str; 10] = [

@@ -8,9 +8,9 @@ use resource::encode::{DkimKeyInfo, ResourceId, encode_dkim_key_document};
 use resource::seal::{SealContext, SealingKey, SealingKeys};
 use resource::{DkimKeyFile, Document};
 use settings::Apply;
+use terminal::Failure;
 
 use crate::config_watch::read_sealing_keys;
-use crate::failure::Failure;
 use crate::first_start;
 use crate::secret_files::SECRETS_DIR_NAME;
 

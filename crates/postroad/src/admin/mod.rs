@@ -11,8 +11,8 @@ use rpc::NodeTls;
 use rpc::QueueClient;
 use rpc::client::ClientConfig;
 use settings::Connection;
+use terminal::Failure;
 
-use crate::failure::Failure;
 use crate::first_start;
 
 pub mod account;
@@ -34,7 +34,6 @@ mod new_file;
 mod password;
 pub mod pause;
 pub mod pki;
-pub mod progress;
 mod prune;
 pub mod queue;
 mod removal;
@@ -49,7 +48,6 @@ pub mod status;
 pub mod suppress;
 mod suppress_check;
 mod suppress_file;
-pub mod table;
 pub mod upgrade;
 pub mod warm_up;
 pub mod why;
@@ -128,11 +126,6 @@ fn permission_denied_error(file: &Path) -> Failure {
         "cannot read {}: permission denied (owned by user ID {owner}); run this command as that user: sudo -u '#{owner}' postroad ...",
         file.display()
     ))
-}
-
-/// Prints one JSON document to standard output.
-pub fn print_json(value: &serde_json::Value) {
-    println!("{value:#}");
 }
 
 /// Returns the user name recorded for admin actions. The operator's gateway replaces it with the

@@ -6,8 +6,7 @@ use proto::v1::{KnownNames, WhyRequest};
 use resource::pacing::PacingConfig;
 use resource::{BUILT_IN_CLASSES, spelling_hint};
 use rpc::QueueClient;
-
-use super::table::sanitize_for_terminal;
+use terminal::table::sanitize_for_terminal;
 
 /// Timeout for fetching the configured tenant, class and provider names, which are used to warn
 /// about misspelled flags. The queue waits two seconds for an unresponsive node.

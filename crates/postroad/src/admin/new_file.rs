@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
 use std::path::Path;
 
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// Creates the file and any missing directories, readable only by their owner.
 pub fn write(path: &Path, text: &str) -> Result<(), Failure> {

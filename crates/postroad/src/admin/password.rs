@@ -7,8 +7,8 @@ use std::path::Path;
 use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 use sasl::Secret;
+use terminal::Failure;
 
-use crate::failure::Failure;
 use crate::secret_files::{PASSWORD_BYTES_MAX, validate_single_line};
 
 /// Letters and digits that cannot be confused with each other, even on paper.

@@ -5,13 +5,14 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::Output;
 use settings::pacing::{Pause, Resume, Selector};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table_with_optional_column};
 use util::clock::unix_ms;
 
 use super::history::text::{format_future_time, non_empty_or};
 use super::names::{self, MailSelection};
-use super::table::{sanitize_for_terminal, table_with_optional_column};
-use super::{admin_user_name, connect, print_json};
-use crate::failure::Failure;
+use super::{admin_user_name, connect};
 
 const PAUSED_MAIL_EXPIRY_NOTE: &str = "New mail is still accepted during a pause, and paused mail still expires (spec.retry.giveUpAfterHours in the RelayCluster).\n";
 

@@ -2,8 +2,7 @@
 
 use rpc::{Role, pki};
 use settings::PkiCommand;
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// Creates a CA or issues a certificate, and prints the result.
 pub fn run(command: PkiCommand) -> Result<(), Failure> {

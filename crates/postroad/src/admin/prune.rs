@@ -17,10 +17,10 @@ use resource::{
 use rpc::QueueClient;
 use rpc::client::{ConfigChangeSet, PutError, RemovedDomain};
 use settings::Apply;
+use terminal::Failure;
 use util::clock::unix_ms;
 
 use super::config::{put_error_to_failure, to_wire};
-use crate::failure::Failure;
 
 /// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
 /// the config has no leader.

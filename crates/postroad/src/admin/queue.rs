@@ -8,12 +8,13 @@ use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
 use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::{Filter, MessageSelector, Output, QueueCommand};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 use util::clock::unix_ms;
 
 use super::names::{self, MailSelection};
-use super::table::{sanitize_for_terminal, table};
-use super::{connect, item, print_json};
-use crate::failure::Failure;
+use super::{connect, item};
 
 pub mod action;
 pub mod content;

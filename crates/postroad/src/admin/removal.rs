@@ -3,9 +3,8 @@
 use std::io::{BufRead, IsTerminal};
 
 use proto::v1::ConfigDocument;
-
-use super::table::sanitize_for_terminal;
-use crate::failure::Failure;
+use terminal::Failure;
+use terminal::table::sanitize_for_terminal;
 
 /// Maximum documents listed before the prompt.
 const LISTED_DOCUMENTS_MAX: usize = 20;

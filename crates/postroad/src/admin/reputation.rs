@@ -7,12 +7,13 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::Output;
 use settings::reputation::{EndHold, List, ReputationCommand};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 
+use super::connect;
 use super::queue::action::{action_wording, confirm_description};
 use super::suppress::tenant_restriction;
-use super::table::{sanitize_for_terminal, table};
-use super::{connect, print_json};
-use crate::failure::Failure;
 use crate::reputation::counts::Counts;
 use crate::reputation::store::{self, Hold};
 

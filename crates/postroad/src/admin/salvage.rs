@@ -9,9 +9,8 @@ use queue::ItemState;
 use queue_node::salvage::{SalvageError, SalvagedMessage, salvage};
 use serde_json::{Value, json};
 use settings::Salvage;
+use terminal::{Failure, ProgressLine};
 
-use super::progress::ProgressLine;
-use crate::failure::Failure;
 use crate::permissions;
 
 /// Name of the scratch directory for copies of the queue node's metadata. The directory is removed

@@ -9,9 +9,9 @@ use resource::seal::{SealContext, SealingKeys, SmartHostSecretBody};
 use resource::{CompiledResources, Document};
 use rpc::QueueClient;
 use settings::Apply;
+use terminal::Failure;
 
 use super::key_files;
-use crate::failure::Failure;
 use crate::secret_files::{LoadedSecrets, SecretReader};
 
 /// Timeout for getting the cluster id from the queue.

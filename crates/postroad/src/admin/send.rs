@@ -15,12 +15,12 @@ use smtp::client::{
     self, Answer, Config, DeliveryVerdict, Output, Question, Session, Stage, Transaction,
     TransactionOutcome,
 };
+use terminal::input::ReadError;
+use terminal::table::sanitize_for_terminal;
+use terminal::{Failure, input};
 use util::clock::unix_ms;
 
-use super::table::sanitize_for_terminal;
 use super::{password, smtp_connect};
-use crate::failure::Failure;
-use crate::input::{self, ReadError};
 use crate::role;
 use stream::{MaybeTlsStream, TlsSettings};
 

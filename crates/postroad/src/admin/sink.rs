@@ -10,6 +10,9 @@ use futures::future::{join_all, try_join_all};
 use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{format_relative_time, sanitize_for_terminal, table, truncate_text};
 use tokio::time::sleep;
 use util::clock::unix_ms;
 use webhook::stored::{
@@ -17,9 +20,7 @@ use webhook::stored::{
     DeadLetter, ShardRecords, StoredRecord, delete, put_record_write,
 };
 
-use super::table::{format_relative_time, sanitize_for_terminal, table, truncate_text};
-use super::{connect, print_json};
-use crate::failure::Failure;
+use super::connect;
 
 /// How long to retry looking up a webhook's name, because it may have just been declared.
 const NAME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// Timeout for DNS lookups. The system resolver would wait for half a minute.
 const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

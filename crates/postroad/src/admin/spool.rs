@@ -7,9 +7,9 @@ use std::path::Path;
 use message::{Mailbox, Ulid};
 use serde_json::{Value, json};
 use settings::Connection;
+use terminal::table::{format_time_span, sanitize_for_terminal};
 use util::clock::unix_ms;
 
-use super::table::{format_time_span, sanitize_for_terminal};
 use crate::spool::{
     self, PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, PickupStatus, Spool, SpoolEntry, SpoolFile,
 };

@@ -8,12 +8,13 @@ use proto::v1::{ConfigNode, NodeStatus, RejectedDocument};
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 use settings::Output;
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{format_size, sanitize_for_terminal, table};
 
 use super::config::describe_rejection;
+use super::connect;
 use super::spool::{SpoolReport, SpoolSelection};
-use super::table::{format_size, sanitize_for_terminal, table};
-use super::{connect, print_json};
-use crate::failure::Failure;
 use crate::first_start;
 
 type NodeStatusResult = (String, Result<NodeStatus, CallError>);

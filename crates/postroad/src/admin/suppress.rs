@@ -10,14 +10,14 @@ use suppression::{
     DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, file,
     format_rfc3339, normalize_address, normalize_tenant, sanitize_single_line,
 };
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table, truncate_text};
+use terminal::{Failure, ProgressLine};
 use util::clock::unix_ms;
 
 use super::history::text::non_empty_or;
-use super::progress::ProgressLine;
 use super::suppress_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
-use super::table::{sanitize_for_terminal, table, truncate_text};
-use super::{connect, print_json, suppress_file};
-use crate::failure::Failure;
+use super::{connect, suppress_file};
 
 /// Maximum characters of a note in a table. JSON and CSV have the full text.
 const NOTE_CHARS_MAX: usize = 60;

@@ -7,9 +7,8 @@ use proto::v1::ConfigNode;
 use rpc::QueueClient;
 use rpc::client::{ConfigView, DOMAIN_SUPPRESSION_SINCE};
 use suppression::SuppressionEntry;
-
-use super::table::sanitize_for_terminal;
-use crate::failure::Failure;
+use terminal::Failure;
+use terminal::table::sanitize_for_terminal;
 
 /// Timeout for fetching the nodes' config status from the control Raft group's leader. The
 /// suppression list itself works without that leader.

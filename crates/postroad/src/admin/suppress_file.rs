@@ -6,10 +6,9 @@ use std::path::Path;
 use settings::suppress::{DateOrderFlag, Import};
 use suppression::SuppressionCause;
 use suppression::file::{self, DayMonthOrder, ImportOptions};
-
-use super::table::{format_size, sanitize_for_terminal};
-use crate::failure::Failure;
-use crate::input::{self, ReadError};
+use terminal::input::ReadError;
+use terminal::table::{format_size, sanitize_for_terminal};
+use terminal::{Failure, input};
 
 /// Maximum file size in bytes, enough for a million rows with long notes. The file is validated in
 /// memory before anything is written.

@@ -3,9 +3,9 @@
 
 use proto::v1;
 use settings::UpgradeAction;
+use terminal::Failure;
 
 use super::connect;
-use crate::failure::Failure;
 
 /// Performs the upgrade action, if any, and prints the status.
 pub async fn run(settings: settings::Upgrade) -> Result<(), Failure> {

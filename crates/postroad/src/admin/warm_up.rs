@@ -4,12 +4,13 @@ use proto::v1::{WarmUpHold, WarmUpStatus, WhyRequest};
 use serde_json::{Value, json};
 use settings::Output;
 use settings::pacing::WarmUp;
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 use util::clock::unix_ms;
 
+use super::connect;
 use super::history::text::format_future_time;
-use super::table::{sanitize_for_terminal, table};
-use super::{connect, print_json};
-use crate::failure::Failure;
 
 /// Runs `postroad warm-up`.
 ///

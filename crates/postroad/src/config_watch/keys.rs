@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use delivery::{MissingKeyPolicy, SigningKey};
 use resource::seal::{SEALING_KEY_BYTES, SealContext, SealingKey, SealingKeys};
 use resource::{Catalog, ConfigDocumentStore, DocumentKey, EncryptedDkimKey};
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// A cache of decrypted (unsealed) DKIM keys, with the directory of the keys that decrypt them.
 pub struct DkimKeyDecryptor {

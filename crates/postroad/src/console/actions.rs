@@ -12,6 +12,8 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use proto::v1::{AdminAction, ItemRef, ItemSummary};
 use settings::Filter;
+use terminal::Failure;
+use terminal::table::format_size;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -21,8 +23,6 @@ use super::items;
 use super::page::{self, capitalized, pluralize};
 use crate::admin::queue::action::action_wording;
 use crate::admin::queue::{item_filter, pending_action};
-use crate::admin::table::format_size;
-use crate::failure::Failure;
 
 pub(super) const QUEUE_ACTIONS: [AdminAction; 4] = [
     AdminAction::Retry,

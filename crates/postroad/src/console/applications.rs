@@ -9,6 +9,7 @@ use axum::response::Response;
 use axum::routing::get;
 use maud::{Markup, html};
 use resource::{AuthUse, Catalog, ListenerSettings, TlsMode};
+use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
@@ -17,7 +18,6 @@ use super::domains::resources::DeclaredResources;
 use super::page::{error_notice, page_response, with_read_timeout};
 use super::reports::paging::paginate_rows;
 use crate::admin::suppress::tenant_restriction;
-use crate::failure::Failure;
 
 pub(super) fn routes() -> Router<ConsoleState> {
     Router::new()

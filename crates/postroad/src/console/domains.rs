@@ -13,6 +13,7 @@ use axum::routing::get;
 use dns::Resolver;
 use maud::{Markup, html};
 use resource::document::DomainBody;
+use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
@@ -20,7 +21,6 @@ use super::page::{error_notice, page_response, render_cli_text, shell_quote};
 use super::reports::paging::paginate_rows;
 use crate::admin::suppress::tenant_restriction;
 use crate::doctor::target::{fill_from_catalog, load_from_directory};
-use crate::failure::Failure;
 use resources::{DeclaredResources, admin_resource_dir, run_blocking};
 
 pub(super) fn routes() -> Router<ConsoleState> {

@@ -6,10 +6,10 @@ use std::error::Error;
 
 use clap::error::ContextKind;
 use clap::{Args, Command};
+use terminal::Failure;
 use web::FormParams;
 
 use super::page::shell_quote;
-use crate::failure::Failure;
 
 /// Maximum bytes of a value that an error may quote. More would let a crafted link inject text into
 /// the page.

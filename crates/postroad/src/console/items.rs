@@ -8,10 +8,10 @@ use proto::ulid_bytes;
 use proto::v1::{ItemFilter, ItemRef, ItemSummary, ListResponse};
 use rpc::{CallError, QueueClient};
 use settings::MessageSelector;
+use terminal::table::truncate_text;
 
 use super::page::status_badge;
 use crate::admin::item;
-use crate::admin::table::truncate_text;
 
 /// Maximum items that a queue node returns per call.
 const CALL_ITEMS_MAX: usize = 1_000;

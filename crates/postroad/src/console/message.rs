@@ -10,6 +10,8 @@ use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse};
 use rpc::client::HISTORY_EVENTS_MAX;
 use settings::MessageSelector;
+use terminal::Failure;
+use terminal::table::format_size;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -18,8 +20,6 @@ use super::{ConsoleState, actions, items, source};
 use crate::admin::history::text::{format_event_detail, non_empty_or};
 use crate::admin::history::timeline::connection_details;
 use crate::admin::item;
-use crate::admin::table::format_size;
-use crate::failure::Failure;
 
 /// Maximum recipients whose timelines are shown. A search by address finds the others.
 const RECIPIENTS_SHOWN_MAX: usize = 100;

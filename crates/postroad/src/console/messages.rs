@@ -11,6 +11,8 @@ use futures::future::try_join_all;
 use maud::{Markup, html};
 use rpc::client::HISTORY_EVENTS_MAX;
 use settings::history::{Log, Search};
+use terminal::Failure;
+use terminal::table::truncate_text;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -19,8 +21,6 @@ use super::items::REASON_CHARS_MAX;
 use super::page::{self, capitalized, status_badge, text_field};
 use super::{ConsoleState, refresh};
 use crate::admin::history::{self, text};
-use crate::admin::table::truncate_text;
-use crate::failure::Failure;
 
 const SEARCH_FORM_FIELDS: [&str; 8] = [
     "q", "result", "domain", "tenant", "class", "tag", "since", "until",

@@ -12,6 +12,7 @@ use futures::future::join5;
 use maud::{Markup, html};
 use proto::v1::ItemSummary;
 use rpc::client::{QueueSummary, SummaryCompleteness};
+use terminal::table::format_time_span;
 use util::clock::unix_ms;
 use web::{BarGroup, Page, Series, StatusTone};
 
@@ -20,7 +21,6 @@ use super::refresh::{self, CachedQueryResult};
 use super::{ConsoleState, items, pauses, queue};
 use crate::admin::history::text::format_time;
 use crate::admin::status::{self, QueueHealth};
-use crate::admin::table::format_time_span;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Number of hours shown in the overview chart, one bar group each. The last is the current hour.

@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, html};
+use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
-pub(super) use crate::admin::table::shell_quote;
-use crate::failure::Failure;
+pub(super) use terminal::table::shell_quote;
 
 /// How long a console page waits for a read from the queue. The queue client itself would retry for
 /// 15 s or more.

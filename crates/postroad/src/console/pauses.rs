@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use proto::v1::{ManualPause, PauseRequest};
 use settings::pacing::Pause;
+use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
@@ -13,7 +14,6 @@ use super::flags::FormFlags;
 use super::page::{self, text_field};
 use crate::admin::history::text::non_empty_or;
 use crate::admin::pause::{pause_from_selector, request_pause};
-use crate::failure::Failure;
 
 pub(super) async fn fetch_pauses(console: &ConsoleState) -> Result<Vec<ManualPause>, Failure> {
     let answer =

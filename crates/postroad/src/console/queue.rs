@@ -12,6 +12,8 @@ use maud::{Markup, html};
 use proto::v1::{DestinationSummary, ItemSummary};
 use rpc::client::{QueueSummary, SummaryCompleteness};
 use settings::Filter;
+use terminal::Failure;
+use terminal::table::truncate_text;
 use util::clock::unix_ms;
 use web::{FormParams, Page, format_number};
 
@@ -24,9 +26,7 @@ use crate::admin::history::text::non_empty_or;
 use crate::admin::item;
 use crate::admin::queue::action::action_wording;
 use crate::admin::queue::item_filter;
-use crate::admin::table::truncate_text;
 use crate::admin::why::{self, DelayCause};
-use crate::failure::Failure;
 
 const ITEMS_PER_PAGE: usize = 50;
 /// How long the Queue page searches for items that match a filter before it offers a link to

@@ -11,12 +11,12 @@ use events::{EventCounts, EventKind, OTHER_TAGS_KEY, ReportDimension, ReportQuer
 use maud::{Markup, html};
 use settings::TimeArgument;
 use suppression::{DAY_MS, format_rfc3339};
+use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
 use super::page::{page_response, shell_quote, with_read_timeout};
 use crate::admin::history::{report, time_range_unix_ms};
-use crate::failure::Failure;
 
 /// Maximum rows requested per report: enough for 40 days by hour.
 const REPORT_ROWS_MAX: usize = 1_000;

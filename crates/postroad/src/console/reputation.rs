@@ -9,6 +9,7 @@ use axum::routing::{get, post};
 use maud::{Markup, html};
 use proto::v1::AdminAction;
 use resource::reputation::Sender;
+use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
@@ -17,7 +18,6 @@ use crate::admin::reputation::{
     NO_SENDERS_HINT, SenderRow, describe_thresholds, end_hold, load_rows,
 };
 use crate::admin::suppress::tenant_restriction;
-use crate::failure::Failure;
 
 /// The spam rate in percent that Gmail asks senders to stay below
 /// (<https://support.google.com/mail/answer/81126>).

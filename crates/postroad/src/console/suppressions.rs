@@ -11,6 +11,7 @@ use maud::{Markup, html};
 use suppression::{
     SuppressionCause, SuppressionEntry, SuppressionTable, normalize_address, normalize_tenant,
 };
+use terminal::Failure;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -18,7 +19,6 @@ use super::ConsoleState;
 use super::page::{page_response, shell_quote, with_read_timeout};
 use super::reports::paging::ROWS_PER_PAGE;
 use crate::admin::suppress::tenant_restriction;
-use crate::failure::Failure;
 
 /// Maximum records per shard scanned for one search page. Mail processing waits during the scan.
 const RECORDS_SCANNED_PER_SHARD_MAX: u32 = 2_000;

@@ -17,11 +17,11 @@ use clap::{Args, FromArgMatches};
 use futures::FutureExt;
 use inbox::Inbox;
 use rpc::client::InProcessNodeRegistry;
+use terminal::Failure;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::console::{self, ConsoleState};
-use crate::failure::Failure;
 use crate::role::{ReadinessProbe, Role};
 use crate::{first_start, inbox_smtp, shutdown, up};
 use next_hop::DevInboxNextHop;

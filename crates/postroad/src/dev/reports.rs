@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use message::{Envelope, Mailbox, ReversePath};
+use terminal::Failure;
 
 use crate::admin;
-use crate::failure::Failure;
 
 /// Delay before sending simulated feedback. Lets the delivery be recorded first, so that the events
 /// are in their natural order.

@@ -2,8 +2,7 @@
 
 use ::doctor::{Finding, Record, Verdict};
 use serde_json::{Value, json};
-
-use crate::admin::table::{sanitize_for_terminal, table};
+use terminal::table::{sanitize_for_terminal, table};
 
 /// Returns the findings as JSON.
 pub fn findings_to_json(domain: &str, worst: Verdict, findings: &[Finding]) -> Value {

@@ -8,12 +8,12 @@ use checks::{Finding, Severity};
 use dns::Resolver;
 use serde_json::{Value, json};
 use settings::Output;
+use terminal::input::ReadError;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
+use terminal::{Failure, input};
 
 use super::Args;
-use crate::admin::print_json;
-use crate::admin::table::{sanitize_for_terminal, table};
-use crate::failure::Failure;
-use crate::input::{self, ReadError};
 
 /// Maximum size of the message file in bytes. Equal to the limit of `postroad send`, and more than
 /// large receivers accept.

@@ -9,11 +9,11 @@ use resource::{
     Catalog, DkimAlgorithm, HostnameCandidates, RewriteSender, Route, SealObstacle, parse_domain,
     parse_hostname, strip_wildcard_prefix,
 };
+use terminal::Failure;
+use terminal::table::sanitize_for_terminal;
 
 use super::Args;
 use crate::admin::key_files;
-use crate::admin::table::sanitize_for_terminal;
-use crate::failure::Failure;
 
 /// A domain that is never declared, used to look up the default route.
 const UNDECLARED_DOMAIN: &str = "other.invalid";

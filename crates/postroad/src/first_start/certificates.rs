@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rpc::{NodeTls, Role, pki};
+use terminal::Failure;
 
 use super::{Installation, io_failure, pki_dir};
-use crate::failure::Failure;
 
 /// A certificate with less remaining validity than this is renewed. Certificates last 365 days, so
 /// renewal is exercised every two months, and a failure leaves most of a year to fix it.

@@ -6,9 +6,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use settings::{DEFAULT_DATA_DIR, DEV_DATA_DEFAULT};
+use terminal::Failure;
 
 use super::{DataDir, io_failure, lock, open_locked, running};
-use crate::failure::Failure;
 use crate::permissions;
 
 /// Name of the file that marks a data directory as belonging to `postroad dev`.

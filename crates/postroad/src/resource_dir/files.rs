@@ -6,9 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use keys::FileStamp;
+use terminal::input::{self, ReadError};
 
 use super::DirError;
-use crate::input::{self, ReadError};
 
 /// Extensions of resource files, matched case-insensitively.
 const RESOURCE_FILE_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];

@@ -6,6 +6,7 @@ use dns::Resolver;
 use futures::future::{FutureExt, OptionFuture, TryFutureExt, try_join};
 use rpc::QueueClient;
 use settings::NameServers;
+use terminal::Failure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,6 @@ use super::{
     run_single_role,
 };
 use crate::config_watch::{self, CatalogReceiver, ConfigReceivers};
-use crate::failure::Failure;
 use crate::permissions;
 use crate::telemetry;
 

@@ -9,6 +9,7 @@ use futures::future::OptionFuture;
 use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
 use settings::Source;
+use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
     node_name, process_hostnames, run_single_role,
 };
 use crate::config_watch::{self, CatalogReceiver};
-use crate::failure::Failure;
 use crate::spool::pickup::Pickup;
 use crate::telemetry;
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use resource::Catalog;
+use terminal::Failure;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{ReadinessProbe, Role};
 use crate::config_watch::CatalogReceiver;
-use crate::failure::Failure;
 use crate::threads;
 
 /// Returns the catalog as the nodes of the pool `name` see it.

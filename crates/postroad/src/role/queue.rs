@@ -5,12 +5,12 @@ use std::num::NonZeroU64;
 use rpc::Identity;
 use rpc::client::ClientConfig;
 use settings::Disk;
+use terminal::Failure;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{ReadinessProbe, Role, bounces, load_certificate, process_hostnames, run_single_role};
 use crate::config_watch;
-use crate::failure::Failure;
 use crate::permissions;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::reputation;

@@ -8,9 +8,9 @@ use keys::FileStamp;
 use resource::{
     AliasFile, AliasFileBudget, AliasFileSpec, AliasLoader, CompiledResources, TableError,
 };
+use terminal::input::{self, ReadError};
 
 use super::{LoadedSecrets, SECRETS_DIR_NAME};
-use crate::input::{self, ReadError};
 
 /// The path of each alias file, and its metadata if it exists.
 pub type AliasFileStamps = Vec<(PathBuf, Option<FileStamp>)>;

@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 
 use message::{AddressError, Reply};
+use terminal::Failure;
 
 use super::compose::MESSAGE_BYTES_MAX;
-use crate::failure::Failure;
 use crate::spool::SpoolEnvelope;
 
 const EX_USAGE: u8 = 64;

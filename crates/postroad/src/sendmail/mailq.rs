@@ -7,10 +7,10 @@ use std::io::ErrorKind;
 use message::escape::single_line;
 use proto::v1::{ItemFilter, ItemSummary};
 use settings::Connection;
+use terminal::Failure;
 
 use super::error::SendmailError;
 use crate::admin::{self, item};
-use crate::failure::Failure;
 use crate::spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 
 /// Maximum queue items listed, which bounds time and memory. The last line counts all messages.

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use clap::{Args, FromArgMatches};
 use proto::v1::AdminAction;
 use smtp::server::SubmittedContent;
+use terminal::{Failure, out};
 
 mod compose;
 mod error;
@@ -24,9 +25,8 @@ mod smtp_input;
 mod smtp_output;
 mod user;
 
-use crate::failure::Failure;
 use crate::spool::{PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
-use crate::{admin, out, role};
+use crate::{admin, role};
 use compose::InputMessage;
 use error::SendmailError;
 use options::{Mode, Options};

@@ -4,8 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use terminal::Failure;
+
 use super::error::SendmailError;
-use crate::failure::Failure;
 use crate::resource_dir::{self, socket};
 use crate::secret_files::SecretReader;
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use edge::LocalSubmitter;
 use message::Ulid;
 use rpc::QueueClient;
+use terminal::Failure;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,6 @@ use util::clock::unix_ms;
 use super::attempt::{Attempt, Outcome, blocking};
 use super::{Spool, SpoolEntry, SpoolListing};
 use crate::config_watch::CatalogReceiver;
-use crate::failure::Failure;
 
 /// Interval between checks of the directory's modification time.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -8,12 +8,12 @@ use resource::encode::API_KEY_HASHES_MAX;
 use sasl::api_key::{AccountTag, ApiKey, ApiKeyHash};
 use serde_json::{Value, json};
 use settings::{AccountKey, Output};
+use terminal::Failure;
+use terminal::out::print_json;
 
 use super::directory::AccountFileDirectory;
 use super::rollout::RolloutStatus;
 use super::{Handout, account_key, print_result, yaml_edit};
-use crate::admin::print_json;
-use crate::failure::Failure;
 use crate::secret_files::SECRETS_DIR_NAME;
 
 /// Generates a key for an account. The thread's generator is cryptographically secure.

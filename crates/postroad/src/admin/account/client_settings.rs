@@ -5,9 +5,9 @@ use std::fmt::Write;
 
 use sasl::Secret;
 use serde_json::{Value, json};
+use terminal::table::sanitize_for_terminal;
 
 use super::Handout;
-use crate::admin::table::sanitize_for_terminal;
 
 /// The default port if the server is given without one (RFC 6409).
 const SUBMISSION_PORT: &str = "587";

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use prost::Message;
 use resource::document::AccountBody;
 use resource::{CompiledResources, DocumentKey, DocumentKind, declares_account, declares_nothing};
+use terminal::Failure;
 
 use super::api_key::missing_http_listener_warning;
 use super::yaml_edit::YamlEdit;
-use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::SecretReader;
 

@@ -22,10 +22,11 @@ use resource::{DocumentKey, DocumentKind, SubmissionAccountSpec};
 use sasl::{ScramVerifier, Secret};
 use serde_json::{Value, json};
 use settings::{AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 
-use super::table::{sanitize_for_terminal, table};
-use super::{password, print_json};
-use crate::failure::Failure;
+use super::password;
 use crate::first_start;
 pub(super) use api_key::{api_key_fingerprints, describe_api_keys, missing_http_listener_warning};
 use client_settings::ClientSettings;

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::admin::table::sanitize_for_terminal;
-use crate::failure::Failure;
+use terminal::Failure;
+use terminal::table::sanitize_for_terminal;
+
 use crate::resource_dir::socket::{self, NotInEffect};
 
 /// The rollout status of a saved change.

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use proto::v1;
 use rpc::client::{CLUSTER_KEY_BYTES, CLUSTER_KEY_RECORD_NAMES, CLUSTER_KEY_SHARD};
 use rpc::{CallError, QueueClient};
+use terminal::Failure;
 
 use super::archive::ArchiveFiles;
-use crate::failure::Failure;
 
 /// What the output of `backup` and `restore` calls these keys.
 pub const DESCRIPTION: &str = "the keys for unsubscribe links, SRS addresses and return paths";

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use rpc::QueueClient;
 use settings::{Connection, Directories};
+use terminal::Failure;
 
-use crate::failure::Failure;
 use crate::first_start::{seal_dir, tls_dir};
 
 /// A folder of the archive and its local directory.

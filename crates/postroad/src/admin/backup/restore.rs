@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use settings::Restore;
 use suppression::file::{self, ImportOptions};
+use terminal::Failure;
+use terminal::table::sanitize_for_terminal;
 use util::clock::unix_ms;
 
 use super::archive::{self, ArchiveError, ArchiveFiles, SUPPRESSIONS_FILE};
 use super::{backup_folders, cluster_keys, connect_without_dev_fallback};
-use crate::admin::table::sanitize_for_terminal;
 use crate::admin::{new_file, suppress};
-use crate::failure::Failure;
 
 /// How long a restore waits for a new cluster to be able to store suppressions.
 const STORAGE_VERSION_WAIT: Duration = Duration::from_secs(10);

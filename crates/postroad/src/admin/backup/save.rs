@@ -11,17 +11,15 @@ use std::path::{Path, PathBuf};
 use rpc::QueueClient;
 use settings::Backup;
 use suppression::{SuppressionEntry, SuppressionTable, file};
+use terminal::table::sanitize_for_terminal;
+use terminal::{Failure, ProgressLine, input};
 use util::clock::unix_ms;
 
 use super::archive::{
     self, ArchiveFiles, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS_FILE, TOTAL_BYTES_MAX,
 };
 use super::{backup_folders, cluster_keys, connect_without_dev_fallback};
-use crate::admin::progress::ProgressLine;
 use crate::admin::suppress;
-use crate::admin::table::sanitize_for_terminal;
-use crate::failure::Failure;
-use crate::input;
 use crate::resource_dir;
 use crate::secret_files::alias_file_path;
 

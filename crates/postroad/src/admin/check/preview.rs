@@ -10,12 +10,12 @@ use message::mime::decode_header_text;
 use resource::{Catalog, RecipientDisposition, describe_unserved_mail};
 use serde::Serialize;
 use settings::{Check, Output};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::sanitize_for_terminal;
 
 use super::summary::describe_route;
 use crate::admin::history::text::non_empty_or;
-use crate::admin::print_json;
-use crate::admin::table::sanitize_for_terminal;
-use crate::failure::Failure;
 use crate::secret_files::SECRETS_DIR_NAME;
 
 /// The outcome for one message. This is also the JSON output.

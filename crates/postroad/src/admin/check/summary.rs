@@ -9,10 +9,10 @@ use resource::{
     Route, Target, TlsPolicy, Verification,
 };
 use serde_json::{Value, json};
+use terminal::table::{format_size, format_time_span};
 
 use super::{SigningKeyInfo, filters, logins, pools, restrictions, rewriting, sinks};
 use crate::admin::reputation;
-use crate::admin::table::{format_size, format_time_span};
 
 /// A domain that is never declared, used to look up the default route.
 pub(super) const UNDECLARED_DOMAIN: &str = "other.invalid";

@@ -9,11 +9,11 @@ use events::{
 use rpc::CallError;
 use rpc::client::HistoryClient;
 use settings::history::ReportGrouping;
+use terminal::ProgressLine;
 
 use super::text::format_time;
 use super::{CATCH_UP_PAUSE, HOUR_MS};
 use crate::account_events::{AccountEventReader, Principal};
-use crate::admin::progress::ProgressLine;
 
 /// Builds a statistics report that filters or groups by account. `by` replaces `query.by`.
 pub async fn build_report_by_account(

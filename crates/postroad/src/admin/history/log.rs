@@ -10,15 +10,14 @@ use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 use settings::Output;
 use settings::history::Log;
+use terminal::table::sanitize_for_terminal;
+use terminal::{Failure, out};
 
 use super::text::{format_event_detail, format_subject_and_tags, format_time, non_empty_or};
 use super::{CATCH_UP_PAUSE, HOUR_MS};
 use crate::account_events::{AccountEventReader, EVENTS_PER_READ_MAX};
 use crate::admin::connect;
 use crate::admin::names::{self, MailSelection};
-use crate::admin::table::sanitize_for_terminal;
-use crate::failure::Failure;
-use crate::out;
 
 /// Number of events shown when neither `--since` nor `--limit` is given: a few screens.
 const DEFAULT_EVENT_LIMIT: usize = 100;

@@ -6,9 +6,8 @@ use events::EventFilter;
 pub use events::text;
 use settings::TimeArgument;
 use settings::history::Search;
+use terminal::Failure;
 use util::clock::unix_ms;
-
-use crate::failure::Failure;
 
 mod accounts;
 pub mod log;

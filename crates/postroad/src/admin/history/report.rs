@@ -7,13 +7,14 @@ use events::{Event, EventCounts, EventKind, Reason, ReportDimension, ReportQuery
 use serde_json::{Value, json};
 use settings::history::{Report, ReportGrouping, ReportOutput};
 use suppression::file::escape_cell;
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table};
 
 use super::accounts;
 use super::text::{format_duration, format_event_detail, format_time, non_empty_or};
+use crate::admin::connect;
 use crate::admin::names::{self, MailSelection};
-use crate::admin::table::{sanitize_for_terminal, table};
-use crate::admin::{connect, print_json};
-use crate::failure::Failure;
 
 /// Number of rows in a table grouped by domain or tag when `--top` is not given: one screen.
 const DEFAULT_TOP_ROWS: usize = 50;

@@ -2,10 +2,10 @@
 
 use events::{Event, EventDetail, EventLabels, OTHER_TENANTS_NOTE, Timeline};
 use rpc::client::HISTORY_EVENTS_MAX;
+use terminal::table::{sanitize_for_terminal, table_with_optional_column};
 
 use super::text::{format_duration, format_event_detail, format_time, non_empty_or};
 use crate::admin::item;
-use crate::admin::table::{sanitize_for_terminal, table_with_optional_column};
 
 const EVENT_TABLE_COLUMNS: [&str; 9] = [
     "TIME", "EVENT", "NODE", "SOURCE", "HOST", "ADDRESS", "TLS", "TOOK", "DETAIL",

@@ -8,12 +8,13 @@ use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 use settings::history::Trace;
 use settings::{MessageSelector, Output};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::sanitize_for_terminal;
 
 use super::text::format_event_detail;
 use super::timeline::{format_heading, format_recipients};
-use crate::admin::table::sanitize_for_terminal;
-use crate::admin::{connect, print_json};
-use crate::failure::Failure;
+use crate::admin::connect;
 
 /// Events searched for each wanted message: more than one recipient gets in five days of retries.
 const EVENTS_PER_MESSAGE: usize = 200;

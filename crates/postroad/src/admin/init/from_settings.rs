@@ -9,11 +9,11 @@ use clap::ValueEnum;
 use resource::{parse_domain, parse_hostname};
 use sasl::Secret;
 use settings::{Provider, SmartHostRelay, Up};
+use terminal::Failure;
 
 use super::inputs::{self, SmartHost};
 use super::templates;
 use crate::admin::password;
-use crate::failure::Failure;
 use crate::resource_dir::FileTexts;
 use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE, validate_single_line};
 

@@ -7,9 +7,9 @@ use clap::ValueEnum;
 use resource::{SmartHostProvider, parse_dns_label, parse_domain, parse_hostname};
 use sasl::Secret;
 use settings::{Init, Provider};
+use terminal::Failure;
 
 use crate::admin::password;
-use crate::failure::Failure;
 use crate::secret_files::validate_single_line;
 
 const SUBMISSION_PORT: u16 = 587;

@@ -9,11 +9,11 @@ use std::path::Path;
 use ::doctor::Record;
 use resource::DkimAlgorithm;
 use settings::{DEFAULT_DATA_DIR, DEFAULT_DKIM_SELECTOR, Init};
+use terminal::Failure;
+use terminal::table::shell_quote;
 
 use super::account::{self, InitialAccount};
-use super::table::shell_quote;
 use super::{dkim, new_file};
-use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE};
 use inputs::InitInputs;

@@ -10,11 +10,11 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
 use settings::Bundle;
+use terminal::Failure;
 use tokio::process::Command;
 
 use super::cluster::{self, KubectlCluster, OPERATOR_POD_SELECTOR_FLAG, array_or_empty, name};
 use super::{PLUGIN_PROGRAM_NAME, redact};
-use crate::failure::Failure;
 
 /// Kubernetes kinds for which the support bundle includes all objects in the relay's namespace.
 const KINDS_COLLECTED_BY_NAMESPACE: [&str; 9] = [

@@ -4,10 +4,9 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use settings::Kube;
+use terminal::Failure;
+use terminal::table::sanitize_for_terminal;
 use tokio::process::Command;
-
-use crate::admin::table::sanitize_for_terminal;
-use crate::failure::Failure;
 
 /// The operator's default namespace. All namespaces are never searched, because anyone could label
 /// a pod like the operator and receive the user's token.

@@ -19,9 +19,8 @@ use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use rpc::client::GatewayConnection;
 use rpc::{CallError, QueueClient};
 use settings::{Cli, Connection, DEFAULT_DATA_DIR, Kube};
-
-use super::table::sanitize_for_terminal;
-use crate::failure::{Failure, QUEUE_UNREACHABLE_ADVICE};
+use terminal::table::sanitize_for_terminal;
+use terminal::{Failure, QUEUE_UNREACHABLE_ADVICE};
 
 pub mod bundle;
 mod cluster;

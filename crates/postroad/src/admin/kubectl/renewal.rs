@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use rpc::client::GatewayConnection;
 use rpc::{CallError, QueueClient};
+use terminal::Failure;
 use tokio::time::sleep;
 
 use super::cluster::KubectlCluster;
 use super::token;
 use super::tunnel::Tunnel;
-use crate::failure::Failure;
 
 /// Delay between attempts to reopen the port-forward. Each makes a few API server requests.
 const TUNNEL_REOPEN_DELAY: Duration = Duration::from_secs(3);

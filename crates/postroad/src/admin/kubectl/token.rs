@@ -7,12 +7,12 @@ use std::process::Stdio;
 
 use rpc::client::GatewayConnection;
 use serde_json::{Value, json};
+use terminal::Failure;
 use tokio::process::Command;
 
 use super::cluster::{
     KubectlCluster, OperatorPod, array_or_empty, find_by_field, with_rbac_advice,
 };
-use crate::failure::Failure;
 
 /// Returns the user's own token, or `None` if the user has a client certificate or requested a
 /// ServiceAccount.

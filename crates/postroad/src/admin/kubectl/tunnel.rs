@@ -3,13 +3,13 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use terminal::Failure;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
 use super::cluster::{self, GATEWAY_ROLE_ADVICE, KubectlCluster, OperatorPod};
-use crate::failure::Failure;
 
 /// Timeout for `kubectl port-forward` to start listening, which takes a few requests to the API
 /// server.

@@ -7,12 +7,12 @@ use events::OTHER_TENANTS_NOTE;
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
 use serde_json::json;
 use settings::Output;
+use terminal::out::print_json;
+use terminal::table::{format_size, sanitize_for_terminal};
+use terminal::{Failure, ProgressLine};
 
 use super::{find_items, has_other_tenants, pending_action};
-use crate::admin::progress::ProgressLine;
-use crate::admin::table::{format_size, sanitize_for_terminal};
-use crate::admin::{admin_user_name, connect, print_json};
-use crate::failure::Failure;
+use crate::admin::{admin_user_name, connect};
 
 /// Maximum items per action. Larger selections must be split or narrowed.
 const ACT_ITEMS_MAX: usize = 1_000_000;

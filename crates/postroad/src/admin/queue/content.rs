@@ -7,10 +7,9 @@ use bytes::Bytes;
 use proto::Ulid;
 use rpc::client::QueuedMessageReader;
 use rpc::{CallError, QueueClient};
+use terminal::{Failure, out};
 
 use crate::admin::admin_user_name;
-use crate::failure::Failure;
-use crate::out;
 
 /// Prints a message: escaped on a terminal, and byte for byte elsewhere.
 pub(super) async fn print_content(client: &QueueClient, message: Ulid) -> Result<(), Failure> {

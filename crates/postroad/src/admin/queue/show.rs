@@ -8,15 +8,16 @@ use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 use settings::Output;
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{format_relative_time, format_size, sanitize_for_terminal};
 use util::clock::unix_ms;
 
+use crate::admin::connect;
 use crate::admin::history::timeline::{format_recipients, format_send_options};
 use crate::admin::item::{
     self, attempt_count, format_item_number, next_attempt_unix_ms, reason, sender,
 };
-use crate::admin::table::{format_relative_time, format_size, sanitize_for_terminal};
-use crate::admin::{connect, print_json};
-use crate::failure::Failure;
 
 /// Timeout for the event history query, so that a slow history does not hold up the output.
 const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use proto::v1::{AdminAction, ItemFilter, ItemRef};
 use resource::reputation::Sender;
 use rpc::QueueClient;
+use terminal::Failure;
 
 use crate::admin::admin_user_name;
 use crate::admin::suppress::tenant_restriction;
-use crate::failure::Failure;
 use crate::reputation::store;
 
 /// How long to wait after ending a hold before looking for held mail again. In this time, edge

@@ -9,8 +9,7 @@ use std::time::Duration;
 use net::tls::{CertificateRejection, TlsClientConfigs};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-
-use crate::failure::Failure;
+use terminal::Failure;
 
 /// Read timeout during the TLS handshake.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);

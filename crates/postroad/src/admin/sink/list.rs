@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use settings::Output;
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{format_time_span, sanitize_for_terminal, table};
 use util::clock::unix_ms;
 use webhook::stored::{
     CURSOR_KEY_PREFIX, Cursor, DEAD_LETTER_PREFIX, LEASE_RECORD_KEY, LeaseRecord, ShardRecords,
 };
-
-use crate::admin::print_json;
-use crate::admin::table::{format_time_span, sanitize_for_terminal, table};
-use crate::failure::Failure;
 
 /// Milliseconds without renewal after which a webhook lease is shown as unowned. Twice the takeover
 /// time, because two different clocks are compared.

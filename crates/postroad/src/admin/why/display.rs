@@ -4,10 +4,10 @@ use delivery::SOURCES_SETTING_NAME;
 use proto::v1::{Constraint, ConstraintKind, SharedLimit, SourceExplanation};
 use serde_json::{Value, json};
 use suppression::{SuppressionEntry, format_rfc3339};
+use terminal::table::{format_time_span, sanitize_for_terminal};
 
 use super::finding::{DelayFinding, QueueDrainForecast, RateSource};
 use crate::admin::history::text::{format_future_time, non_empty_or};
-use crate::admin::table::{format_time_span, sanitize_for_terminal};
 
 /// Formats one line per label. Hosts and replies are untrusted, so each value goes through
 /// [`sanitize_for_terminal`].

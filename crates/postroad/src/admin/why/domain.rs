@@ -11,11 +11,11 @@ use proto::WAITING_FOR_LIMIT;
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 use settings::pacing::Why;
+use terminal::Failure;
 
 use super::CONCURRENT_QUERIES_MAX;
 use super::finding::{DelayFinding, FailedAttemptSummary};
 use crate::admin::item::{attempt_count, next_attempt_unix_ms};
-use crate::failure::Failure;
 
 /// Maximum queue items read to explain a domain's delays: ten pages.
 pub const ITEMS_READ_MAX: usize = 10_000;

@@ -5,6 +5,7 @@ use proto::WAITING_FOR_POOL;
 use proto::v1::{ItemSummary, ShowResponse};
 use serde_json::{Value, json};
 use settings::MessageSelector;
+use terminal::Failure;
 
 use super::display::{self, format_labelled_lines};
 use super::finding::DelayFinding;
@@ -12,7 +13,6 @@ use crate::admin::history::text::{format_future_time, non_empty_or};
 use crate::admin::item::{
     self, attempt_count, format_item_number, format_message_id, next_attempt_unix_ms, reason,
 };
-use crate::failure::Failure;
 
 /// An item's stage of delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

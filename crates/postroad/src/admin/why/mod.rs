@@ -15,13 +15,14 @@ use serde_json::{Value, json};
 use settings::pacing::{Why, WhyCommandTarget};
 use settings::{MessageSelector, Output};
 use suppression::{SuppressionEntry, SuppressionTable};
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::sanitize_for_terminal;
 use util::clock::unix_ms;
 
+use super::connect;
 use super::names::{self, MailSelection};
 use super::spool::{SpoolReport, SpoolSelection};
-use super::table::sanitize_for_terminal;
-use super::{connect, print_json};
-use crate::failure::Failure;
 
 mod display;
 mod domain;

@@ -8,14 +8,15 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::Output;
 use settings::pacing::Why;
+use terminal::Failure;
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, table, truncate_text};
 use util::clock::unix_ms;
 
 use super::finding::DelayFinding;
 use super::{CONCURRENT_QUERIES_MAX, display, domain, selection_from_flags};
+use crate::admin::names;
 use crate::admin::spool::{SpoolReport, SpoolSelection};
-use crate::admin::table::{sanitize_for_terminal, table, truncate_text};
-use crate::admin::{names, print_json};
-use crate::failure::Failure;
 
 /// Maximum domains explained. Each may cost a scan of the queue.
 const EXPLAINED_DOMAINS_MAX: usize = 10;

@@ -6,19 +6,19 @@ use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
 use settings::TimeArgument;
+use terminal::Failure;
+use terminal::table::format_time_span;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 use webhook::stored::{Action, DeadLetter, ShardRecords};
 
 use crate::admin::sink::list::{WebhookSummary, fetch_webhook_summaries};
 use crate::admin::sink::{list_dead_letters, send_request, send_request_to_all, webhook_shards};
-use crate::admin::table::format_time_span;
 use crate::console::ConsoleState;
 use crate::console::page::{
     http_status_for_failure, page_response, shell_quote, with_read_timeout,
 };
 use crate::console::reports::paging::paginate_rows;
-use crate::failure::Failure;
 
 const WEBHOOK_PAGE_PATH: &str = "/applications/webhook";
 

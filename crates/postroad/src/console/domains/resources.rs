@@ -10,11 +10,11 @@ use resource::{
     Catalog, CompiledResources, ConfigDocumentStore, DocumentKey, DocumentKind, domain_of_key,
     strip_wildcard_prefix,
 };
+use terminal::Failure;
 
 use crate::admin::get::read_document_bodies;
 use crate::admin::suppress::tenant_restriction;
 use crate::console::{ConsoleState, page};
-use crate::failure::Failure;
 
 /// The parts of the config that the pages display.
 pub struct DeclaredResources {

@@ -11,6 +11,7 @@ use suppression::{
     DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, normalize_class,
     normalize_tenant, sanitize_single_line,
 };
+use terminal::Failure;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
@@ -20,7 +21,6 @@ use crate::admin::suppress::{
 use crate::console::ConsoleState;
 use crate::console::domains::resources::run_blocking;
 use crate::console::page::{http_status_for_failure, page_response};
-use crate::failure::Failure;
 
 /// Maximum import problems listed on the page: one screen.
 const PROBLEMS_SHOWN_MAX: usize = 20;

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 /// Why input was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
+    /// Reading failed.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The input exceeds this limit, in bytes.

@@ -1,8 +1,8 @@
 //! Writes to standard output and standard error.
 //!
 //! The standard `println!` panics on a closed pipe, as in `postroad queue list | head -1`. These
-//! macros replace it throughout the program. They discard such output and let the command finish,
-//! because it may have other work to do.
+//! macros replace it in every crate that declares `#[macro_use] extern crate terminal`. They
+//! discard such output and let the command finish, because it may have other work to do.
 //!
 //! They also escape control characters and direction overrides, which may come from the network.
 
@@ -19,19 +19,27 @@ use crate::failure::Failure;
 static FIRST_STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 static STDOUT_CLOSED: AtomicBool = AtomicBool::new(false);
 
+/// Writes escaped text to standard output.
+#[macro_export]
 macro_rules! print {
     ($($text:tt)*) => { $crate::out::write(format_args!($($text)*)) };
 }
 
+/// Writes an escaped line to standard output.
+#[macro_export]
 macro_rules! println {
     () => { $crate::out::write(format_args!("\n")) };
     ($($text:tt)*) => { $crate::out::write(format_args!("{}\n", format_args!($($text)*))) };
 }
 
+/// Writes escaped text to standard error.
+#[macro_export]
 macro_rules! eprint {
     ($($text:tt)*) => { $crate::out::warn(format_args!($($text)*)) };
 }
 
+/// Writes an escaped line to standard error.
+#[macro_export]
 macro_rules! eprintln {
     ($($text:tt)*) => { $crate::out::warn(format_args!("{}\n", format_args!($($text)*))) };
 }
@@ -94,6 +102,11 @@ pub fn flush_stdout() -> Result<(), Failure> {
             "output is incomplete: failed to write to standard output: {error}"
         ))),
     }
+}
+
+/// Prints one JSON document to standard output.
+pub fn print_json(value: &serde_json::Value) {
+    println!("{value:#}");
 }
 
 #[cfg(test)]

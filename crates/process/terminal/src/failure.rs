@@ -1,11 +1,8 @@
-//! The program's top-level error: a message for the user and an exit code.
+//! The error of a command: a message for the user, and its kind, which selects the exit code.
 
 use std::fmt;
-use std::process::ExitCode;
 
 use rpc::CallError;
-
-use crate::exit_code;
 
 /// The advice for an unreachable queue. The kubectl plugin replaces it with its own.
 pub const QUEUE_UNREACHABLE_ADVICE: &str =
@@ -25,16 +22,6 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// The process's exit code.
-    pub fn exit_code(&self) -> ExitCode {
-        let (code, ..) = match self {
-            Failure::Failed(_) | Failure::Forbidden(_) => exit_code::FAILED,
-            Failure::Usage(_) => exit_code::USAGE,
-            Failure::Unreachable(_) => exit_code::UNREACHABLE,
-        };
-        ExitCode::from(code)
-    }
-
     /// Creates a `Failed` from an error's text.
     pub fn failed(error: impl fmt::Display) -> Failure {
         Failure::Failed(error.to_string())
