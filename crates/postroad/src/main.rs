@@ -5,10 +5,7 @@
 //! up.rs             runs all roles in one process
 //! first_start.rs    the data directory of `up`: cluster id, ports, certificates
 //! dev/              `up` with an inbox as the only next hop
-//! config_watch.rs   watches the config, in a directory or in the queue
-//! resource_dir.rs   loads and reloads a resource directory
 //! queue_config.rs   passes retry times and other settings to a queue node
-//! secret_files.rs   reads the Secrets stored next to the resources
 //! permissions.rs        restricts file permissions to the owner
 //! role.rs           edge, queue and delivery tasks, with readiness and shutdown handles
 //! shutdown.rs       runs the roles and shuts them down in order
@@ -42,7 +39,6 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 mod account_events;
 mod admin;
-mod config_watch;
 mod console;
 mod console_command;
 mod describe;
@@ -58,9 +54,7 @@ mod manuals;
 mod permissions;
 mod queue_config;
 mod reputation;
-mod resource_dir;
 mod role;
-mod secret_files;
 mod sendmail;
 mod shutdown;
 mod spool;

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use config::{CatalogReceiver, WatchedDir, report_files, watch_queue_config};
 use message::{AddressDetail, Domain};
 use queue::retry::RetryPolicy;
 use queue_node::{DsnSettings, HistoryRetentionSettings};
@@ -12,8 +13,6 @@ use rpc::client::ClientConfig;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::config_watch::{CatalogReceiver, report_files, watch_queue_config};
-use crate::resource_dir::WatchedDir;
 use crate::role::own_mail::{CatalogRouter, RoutingState};
 
 /// The source of a queue node's config, such as its retry times.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use resource::{ProcessHostnames, parse_hostname};
+use config::{CatalogReceiver, machine_host_name};
 use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 use settings::ClientNode;
@@ -13,7 +13,6 @@ use terminal::Failure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::config_watch::CatalogReceiver;
 use crate::{health, shutdown};
 
 mod block_lists;
@@ -143,32 +142,4 @@ pub fn load_certificate(dir: &Path, role: rpc::Role) -> Result<Arc<NodeTls>, Fai
 
 fn node_name(given: Option<&str>) -> String {
     given.map_or_else(machine_host_name, str::to_owned)
-}
-
-/// Returns the name that the kernel has for this machine.
-pub fn machine_host_name() -> String {
-    rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned()
-}
-
-/// Returns the candidates for this process's SMTP name: the configured name and the machine's.
-pub fn process_hostnames(given: Option<&str>) -> Result<ProcessHostnames, Failure> {
-    let given = parse_hostname(given.unwrap_or_default());
-    let given = given.map_err(|error| Failure::usage(format!("invalid --hostname: {error}")))?;
-    Ok(ProcessHostnames {
-        given: given.map(Into::into),
-        // An invalid host name counts as none.
-        machine: parse_hostname(&machine_host_name())
-            .ok()
-            .flatten()
-            .map(Into::into),
-    })
-}
-
-/// Returns the SMTP host name that a command uses.
-pub fn smtp_hostname(given: Option<&str>) -> Result<message::Domain, Failure> {
-    let name = process_hostnames(given)?;
-    message::Domain::parse(name.for_queue(None).name).map_err(Failure::failed)
 }

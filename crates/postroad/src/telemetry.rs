@@ -96,11 +96,27 @@ const PARTS: &[(&str, &[&str])] = &[
     ("spool", &["leader", "queue_node", "replica", "wal"]),
 ];
 
-/// Expands each log filter directive to the log targets that `PARTS` lists for its crate name.
-/// Explicit directives come later and take precedence.
+/// The log targets of modules that earlier releases had in this crate, and their present targets.
+const MOVED_MODULES: &[(&str, &str)] = &[
+    ("postroad::config_watch", "config::config_watch"),
+    ("postroad::resource_dir", "config::resource_dir"),
+];
+
+/// Returns the present target of the moved module's logs that a directive for `name` selects.
+fn moved_target(name: &str, (old, new): (&str, &str)) -> Option<String> {
+    match name.strip_prefix(old) {
+        Some(submodule) => Some(format!("{new}{submodule}")),
+        None => (!name.is_empty() && old.starts_with(name)).then(|| new.to_owned()),
+    }
+}
+
+/// Expands each log filter directive to the log targets that `PARTS` and `MOVED_MODULES` list for
+/// its name. Longer names and explicit directives come later and take precedence.
 fn with_parts(filter: &str) -> String {
     let mut all: Vec<String> = Vec::new();
-    for directive in filter.split(',') {
+    let mut directives: Vec<&str> = filter.split(',').collect();
+    directives.sort_by_key(|it| it.split('=').next().map(|name| name.trim().len()));
+    for directive in directives {
         let (name, level) = match directive.split_once('=') {
             Some((name, level)) => (name.trim(), format!("={level}")),
             None => (directive.trim(), String::new()),
@@ -108,6 +124,10 @@ fn with_parts(filter: &str) -> String {
         let parts = PARTS.iter().filter(|(whole, _)| *whole == name);
         let parts = parts.flat_map(|(_, parts)| parts.iter());
         all.extend(parts.map(|part| format!("{part}{level}")));
+        let moved = MOVED_MODULES
+            .iter()
+            .filter_map(|it| moved_target(name, *it));
+        all.extend(moved.map(|target| format!("{target}{level}")));
     }
     all.push(filter.to_owned());
     all.join(",")
@@ -314,5 +334,15 @@ mod tests {
         assert_enables!("history_service", "queue_node::history_service");
         assert_enables!("proto", "rpc::client");
         assert_enables!("spool", "wal");
+        assert_enables!("postroad", "config::config_watch");
+        assert_enables!("postroad::resource_dir", "config::resource_dir::socket");
+        assert_enables!(
+            "postroad::resource_dir::socket",
+            "config::resource_dir::socket"
+        );
+        assert_enables!(
+            "postroad::resource_dir=debug,postroad=warn,x",
+            "config::resource_dir"
+        );
     }
 }

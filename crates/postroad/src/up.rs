@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use config::CatalogReceiver;
 use resource::AuthUse;
 use rpc::client::{ClientConfig, InProcessNodeRegistry};
 use rpc::{NodeTls, QueueClient};
@@ -13,12 +14,11 @@ use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::init::from_settings::GeneratedConfig;
-use crate::config_watch::CatalogReceiver;
 use crate::first_start::{self, DataDir, Node};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::spool::pickup::Pickup;
-use crate::{config_watch, console_command, health, shutdown, spool, telemetry};
+use crate::{console_command, health, shutdown, spool, telemetry};
 
 /// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
 /// disk is shared with other uses.
@@ -107,10 +107,10 @@ pub async fn start_roles(
     let stop_watching = CancellationToken::new();
     // Report errors in the resource directory before doing anything else.
     let files = match &settings.files {
-        Some(dir) => Some((dir, config_watch::watch_files(dir, &stop_watching).await?)),
+        Some(dir) => Some((dir, config::watch_files(dir, &stop_watching).await?)),
         None => None,
     };
-    let hostname = role::process_hostnames(settings.mail.hostname.as_deref())?;
+    let hostname = config::process_hostnames(settings.mail.hostname.as_deref())?;
     let data_dir = open()?;
     data_dir.spawn_certificate_renewal();
     // Generating a certificate can take seconds. Do it before the queue answers commands.
@@ -145,12 +145,9 @@ pub async fn start_roles(
     let at_edge = match &files {
         Some((dir, files)) => {
             let role = rpc::Role::Edge;
-            config_watch::watch_directory_config(dir, files.clone(), &queue, role, &stop_watching)
-                .await
+            config::watch_directory_config(dir, files.clone(), &queue, role, &stop_watching).await
         }
-        None => {
-            config_watch::watch_queue_config(&queue, None, None, rpc::Role::Edge, &stop_watching)
-        }
+        None => config::watch_queue_config(&queue, None, None, rpc::Role::Edge, &stop_watching),
     };
     let resolver = match overrides.resolver {
         Some(resolver) => resolver,
@@ -191,10 +188,9 @@ pub async fn start_roles(
     let (seal, role) = (Some(data_dir.seal_dir()), rpc::Role::Delivery);
     let followed = match &files {
         Some((dir, files)) => {
-            config_watch::watch_directory_config(dir, files.clone(), &queue, role, &stop_watching)
-                .await
+            config::watch_directory_config(dir, files.clone(), &queue, role, &stop_watching).await
         }
-        None => config_watch::watch_queue_config(&queue, None, seal, role, &stop_watching),
+        None => config::watch_queue_config(&queue, None, seal, role, &stop_watching),
     };
     let client = local_client_config(&data_dir, rpc::Role::Delivery)?;
     let pools = further_pools_role(&config, client, &local, &resolver, &followed);
@@ -223,7 +219,7 @@ fn further_pools_role(
     client: ClientConfig,
     local: &InProcessNodeRegistry,
     resolver: &dns::Resolver,
-    followed: &config_watch::ConfigReceivers,
+    followed: &config::ConfigReceivers,
 ) -> Role {
     let (first, local) = (config.clone(), local.clone());
     let (resolver, followed) = (resolver.clone(), followed.clone());

@@ -11,6 +11,7 @@ mod summary;
 
 use std::path::Path;
 
+use config::SecretReader;
 use resource::dkim::PublicKey;
 use resource::{Catalog, CompiledResources, DkimKeyFile, HostnameCandidates};
 use settings::{Check, Output};
@@ -19,13 +20,11 @@ use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 
 use super::account::missing_http_listener_warning;
-use super::key_files;
-use crate::secret_files::SecretReader;
 
 /// Compiles the directory and prints a summary with warnings, or the outcome for one message.
 pub fn run(settings: Check) -> Result<(), Failure> {
     let (mut compiled, mut notes) =
-        crate::resource_dir::compile_dir(&settings.files).map_err(Failure::failed)?;
+        config::compile_dir(&settings.files).map_err(Failure::failed)?;
     // The salt is irrelevant, because no logins are verified here.
     let secrets = SecretReader::new(&settings.files, b"").read(&mut compiled);
     if !secrets.alias_faults.is_empty() {
@@ -66,7 +65,7 @@ fn collect_keys_and_warnings<'a>(
     warnings.extend(compiled.warnings.iter().map(ToString::to_string));
     let mut signing = Vec::new();
     for key in &compiled.keys {
-        match key_files::read(dir, key) {
+        match config::read_dkim_key(dir, key) {
             Ok((_, public)) => signing.push(SigningKeyInfo { key, public }),
             Err(fault) => warnings.push(format!(
                 "mail from {} is not signed with selector {}: {fault}",
@@ -149,7 +148,7 @@ mod tests {
     #[test]
     fn example_config_has_no_warnings() {
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/examples/relay");
-        let (compiled, notes) = crate::resource_dir::compile_dir(&example).unwrap();
+        let (compiled, notes) = config::compile_dir(&example).unwrap();
         assert_eq!(
             collect_keys_and_warnings(&example, &compiled, notes).1,
             [""; 0]
@@ -212,7 +211,7 @@ mod tests {
                     spec: {domain: a.example, outbound: {networks: [10.0.0.0/8], dkim: {mode: Imported, keys: [{selector: s1, secretName: mail}]}}}\n";
         std::fs::write(dir.path().join("d.yaml"), text).unwrap();
         let warnings_for = || {
-            let (compiled, notes) = crate::resource_dir::compile_dir(dir.path()).unwrap();
+            let (compiled, notes) = config::compile_dir(dir.path()).unwrap();
             collect_keys_and_warnings(dir.path(), &compiled, notes)
                 .1
                 .remove(0)
@@ -230,7 +229,7 @@ mod tests {
         // The test key and DNS record come from RFC 8463 appendix A.2.
         let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
         std::fs::write(&file, key).unwrap();
-        let (compiled, notes) = crate::resource_dir::compile_dir(dir.path()).unwrap();
+        let (compiled, notes) = config::compile_dir(dir.path()).unwrap();
         let (signing, _) = collect_keys_and_warnings(dir.path(), &compiled, notes);
         let lines = summary::summary_lines(&compiled, &signing).join("\n");
         let record = "s1._domainkey.a.example must be: v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";

@@ -23,8 +23,7 @@ const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Exit code 1 if the config is rejected or not applied by all nodes in time, 3 if the queue is
 /// unreachable.
 pub async fn apply(settings: Apply) -> Result<(), Failure> {
-    let (mut compiled, notes) =
-        crate::resource_dir::compile_dir(&settings.files).map_err(Failure::failed)?;
+    let (mut compiled, notes) = config::compile_dir(&settings.files).map_err(Failure::failed)?;
     let warnings = compiled.warnings.iter().map(ToString::to_string);
     for warning in notes.into_iter().chain(warnings) {
         eprintln!("postroad: warning: {warning}");

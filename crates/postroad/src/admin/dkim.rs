@@ -3,14 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use ::doctor::Record;
+use config::{PRIVATE_KEY_FILE_NAME, SECRETS_DIR_NAME};
 use resource::dkim::{self, PublicKey};
 use resource::{DkimAlgorithm, parse_dns_label, parse_domain};
 use settings::{DkimCommand, KeyAlgorithm};
 use terminal::Failure;
 
-use super::key_files::PRIVATE_KEY_FILE_NAME;
 use super::new_file;
-use crate::secret_files::SECRETS_DIR_NAME;
 
 /// A newly generated DKIM key: the path of its private key file, and the DNS record to publish.
 pub struct GeneratedDkimKey {

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
+use config::machine_host_name;
 use postfix_import::{Finding, Import, Input, Outcome};
 use serde_json::json;
 use settings::{ImportCommand, ImportPostfix};
@@ -13,7 +14,6 @@ use terminal::table::{sanitize_for_terminal, shell_quote};
 use terminal::{Failure, input};
 
 use super::new_file;
-use crate::role::machine_host_name;
 
 /// Maximum size of one input file in bytes, enough for a table of a million addresses.
 const FILE_BYTES_MAX: u64 = 64 << 20;

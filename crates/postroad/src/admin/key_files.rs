@@ -1,37 +1,15 @@
-//! User-supplied DKIM keys in a resource directory: `secrets/NAME/private.key`.
+//! Seals the DKIM keys of a resource directory for `postroad apply`.
 
 use std::path::Path;
 
-use keys::{FileError, PrivateKey};
-use resource::dkim::PublicKey;
+use config::{read_dkim_key, read_sealing_keys};
 use resource::encode::{DkimKeyInfo, ResourceId, encode_dkim_key_document};
 use resource::seal::{SealContext, SealingKey, SealingKeys};
 use resource::{DkimKeyFile, Document};
 use settings::Apply;
 use terminal::Failure;
 
-use crate::config_watch::read_sealing_keys;
 use crate::first_start;
-use crate::secret_files::SECRETS_DIR_NAME;
-
-/// Name of the key file within a Secret's directory.
-pub const PRIVATE_KEY_FILE_NAME: &str = "private.key";
-
-/// Reads a DKIM private key and derives its public key.
-///
-/// # Errors
-/// The file is unreadable, or the key is unsuitable for DKIM.
-pub fn read(dir: &Path, key: &DkimKeyFile) -> Result<(PrivateKey, PublicKey), FileError> {
-    let path = dir
-        .join(SECRETS_DIR_NAME)
-        .join(&key.secret_name)
-        .join(PRIVATE_KEY_FILE_NAME);
-    let private = keys::read_private_key(&path)?;
-    match PublicKey::from_private(&private) {
-        Ok(public) => Ok((private, public)),
-        Err(fault) => Err(FileError::Content { path, fault }),
-    }
-}
 
 /// Loads the sealing keys, which encrypt secrets for delivery nodes.
 ///
@@ -83,7 +61,7 @@ pub fn encrypt_dkim_keys(
     for key in all {
         // Validate the key before uploading it, because all nodes would reject a key that cannot be
         // used for signing.
-        let (private, public) = match read(dir, key) {
+        let (private, public) = match read_dkim_key(dir, key) {
             Ok(read) => read,
             Err(error) => {
                 faults.push(format!(

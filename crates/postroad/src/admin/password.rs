@@ -4,12 +4,11 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use config::{PASSWORD_BYTES_MAX, validate_single_line};
 use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 use sasl::Secret;
 use terminal::Failure;
-
-use crate::secret_files::{PASSWORD_BYTES_MAX, validate_single_line};
 
 /// Letters and digits that cannot be confused with each other, even on paper.
 const PASSWORD_ALPHABET: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use config::{LoadedSecrets, SecretReader};
 use prost::Message;
 use resource::encode::{self, ResourceId};
 use resource::seal::{SealContext, SealingKeys, SmartHostSecretBody};
@@ -12,7 +13,6 @@ use settings::Apply;
 use terminal::Failure;
 
 use super::key_files;
-use crate::secret_files::{LoadedSecrets, SecretReader};
 
 /// Timeout for getting the cluster id from the queue.
 const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);

@@ -21,7 +21,6 @@ use terminal::{Failure, input};
 use util::clock::unix_ms;
 
 use super::{password, smtp_connect};
-use crate::role;
 use stream::{MaybeTlsStream, TlsSettings};
 
 /// Size of the socket read buffer, in bytes.
@@ -40,7 +39,7 @@ pub async fn run(settings: settings::Send) -> Result<(), Failure> {
 }
 
 fn send_test_message(settings: &settings::Send) -> Result<(), Failure> {
-    let host = role::smtp_hostname(settings.hostname.as_deref())?;
+    let host = config::smtp_hostname(settings.hostname.as_deref())?;
     let envelope = envelope_from_flags(settings)?;
     let content = if settings.stdin {
         normalize_to_crlf(&read_stdin()?)

@@ -4,9 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
+use config::SECRETS_DIR_NAME;
 use terminal::Failure;
-
-use crate::secret_files::SECRETS_DIR_NAME;
 
 /// Writes the resources that route all mail to an inbox on this loopback port, and generates a DKIM
 /// key if none exists.

@@ -13,7 +13,6 @@ use terminal::Failure;
 use terminal::table::sanitize_for_terminal;
 
 use super::Args;
-use crate::admin::key_files;
 
 /// A domain that is never declared, used to look up the default route.
 const UNDECLARED_DOMAIN: &str = "other.invalid";
@@ -135,7 +134,7 @@ pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
 /// Fills in the check target `subject` from a resource directory, and returns the directory's
 /// catalog (compiled config).
 pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Catalog, Failure> {
-    let (compiled, _) = crate::resource_dir::compile_dir(dir).map_err(Failure::failed)?;
+    let (compiled, _) = config::compile_dir(dir).map_err(Failure::failed)?;
     let catalog = compiled.to_catalog();
     let domain = subject.domain.clone();
     if !fill_from_catalog(&catalog, subject) {
@@ -150,7 +149,7 @@ pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Cata
         .iter()
         .filter(|key| Some(&*key.domain) == sender)
     {
-        let public = key_files::read(dir, key).map(|(_, public)| public);
+        let public = config::read_dkim_key(dir, key).map(|(_, public)| public);
         let unread = |fault: &keys::FileError| {
             print_warning(&format!(
                 "cannot compare the DNS record of DKIM selector {} with its private key: {fault}",

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use config::CatalogReceiver;
 use events::{Event, EventFilter, EventId};
 use futures::stream::{self, BoxStream, StreamExt};
 use resource::Catalog;
@@ -21,7 +22,6 @@ use super::counts::{Counts, SenderCounts, WINDOW_MS};
 use super::store::{self, Hold, queue_time_ms};
 use super::tally::{COUNTED_KINDS, Tally};
 use crate::account_events::{AccountEventReader, Principal};
-use crate::config_watch::CatalogReceiver;
 
 /// How often the rates are compared with the thresholds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,12 +1,11 @@
 //! Watches DNS block lists for the relay's own addresses and domains. Queue nodes do it, because
 //! they know all pools, and their number does not grow with the load.
 
+use config::CatalogReceiver;
 use dns::Resolver;
 use doctor::{BLOCK_LIST_CHECK_GAP_MIN, BlockListReport, BlockListResolver};
 use resource::BlockListPlan;
 use tokio::sync::watch::error::RecvError;
-
-use crate::config_watch::CatalogReceiver;
 
 /// Queries the block lists whenever the last result is too old or the configuration asks for other
 /// lookups. Uses the resolver `given`, or else the DNS servers of the configuration. Runs until the

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use config::CatalogReceiver;
 use events::Event;
 use rpc::{ClientConfig, QueueClient};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-
-use crate::config_watch::CatalogReceiver;
 
 /// Maximum bounce events waiting to be checked for suppression, at about 1 kB each. Dropping one
 /// only delays a suppression until the next bounce.

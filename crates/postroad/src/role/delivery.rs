@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use config::{CatalogReceiver, ConfigReceivers, process_hostnames};
 use dns::Resolver;
 use futures::future::{FutureExt, OptionFuture, TryFutureExt, try_join};
 use rpc::QueueClient;
@@ -10,11 +11,7 @@ use terminal::Failure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    ReadinessProbe, Role, load_certificate, new_queue_client, node_name, process_hostnames,
-    run_single_role,
-};
-use crate::config_watch::{self, CatalogReceiver, ConfigReceivers};
+use super::{ReadinessProbe, Role, load_certificate, new_queue_client, node_name, run_single_role};
 use crate::permissions;
 use crate::telemetry;
 
@@ -28,7 +25,7 @@ pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Delivery);
     let mut config_receivers =
-        config_watch::watch_config(files, pool, &queue, settings.seal, role, &stop).await?;
+        config::watch_config(files, pool, &queue, settings.seal, role, &stop).await?;
     if let Some(name) = settings.delivery_pool {
         config_receivers.catalog = super::follow_delivery_pool(config_receivers.catalog, name);
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ::edge::ClientAddressSource;
+use config::{CatalogReceiver, machine_host_name, process_hostnames};
 use futures::future::OptionFuture;
 use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
@@ -13,10 +14,9 @@ use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ReadinessProbe, Role, build_resolver, load_certificate, machine_host_name, new_queue_client,
-    node_name, process_hostnames, run_single_role,
+    ReadinessProbe, Role, build_resolver, load_certificate, new_queue_client, node_name,
+    run_single_role,
 };
-use crate::config_watch::{self, CatalogReceiver};
 use crate::spool::pickup::Pickup;
 use crate::telemetry;
 
@@ -33,8 +33,7 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     let queue = new_queue_client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Edge);
-    let config_receivers =
-        config_watch::watch_config(files, pool, &queue, None, role, &stop).await?;
+    let config_receivers = config::watch_config(files, pool, &queue, None, role, &stop).await?;
     let hostname = process_hostnames(settings.mail.hostname.as_deref())?;
     let listens_on_port_25 = settings.listen.iter().any(|at| at.port() == SMTP_PORT);
     let mut config = edge_config(&name, hostname, settings.listen, settings.tls, None)?;

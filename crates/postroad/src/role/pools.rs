@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use config::CatalogReceiver;
 use resource::Catalog;
 use terminal::Failure;
 use tokio::sync::watch;
@@ -11,8 +12,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{ReadinessProbe, Role};
-use crate::config_watch::CatalogReceiver;
-use crate::threads;
 
 /// Returns the catalog as the nodes of the pool `name` see it.
 pub fn follow_delivery_pool(mut all: CatalogReceiver, name: String) -> CatalogReceiver {
@@ -42,7 +41,7 @@ pub fn follow_delivery_pool(mut all: CatalogReceiver, name: String) -> CatalogRe
                 () = sender.closed() => return,
             }
             let before = sender.borrow().clone();
-            sender.send_replace(threads::run_blocking(|| select(&mut all, before)));
+            sender.send_replace(config::run_blocking(|| select(&mut all, before)));
         }
     });
     own

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 
+use config::process_hostnames;
 use rpc::Identity;
 use rpc::client::ClientConfig;
 use settings::Disk;
@@ -9,8 +10,7 @@ use terminal::Failure;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{ReadinessProbe, Role, bounces, load_certificate, process_hostnames, run_single_role};
-use crate::config_watch;
+use super::{ReadinessProbe, Role, bounces, load_certificate, run_single_role};
 use crate::permissions;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::reputation;
@@ -21,7 +21,7 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[queue_node::COUNTERS])?;
     let config_source = match &settings.files {
         Some(dir) => {
-            let files = config_watch::watch_files(dir, &CancellationToken::new()).await?;
+            let files = config::watch_files(dir, &CancellationToken::new()).await?;
             QueueConfigSource::OwnFiles(files)
         }
         None => QueueConfigSource::Queue,
@@ -43,7 +43,7 @@ pub fn start_queue_role(
     mut config: queue_node::Config,
     process: ProcessSettings,
     config_source: QueueConfigSource,
-) -> (Role, config_watch::CatalogReceiver) {
+) -> (Role, config::CatalogReceiver) {
     let (ready_tx, ready) = watch::channel(false);
     let config_senders = config_source.initialize_node_config(process, &mut config);
     let client = ClientConfig {

@@ -25,8 +25,8 @@ mod smtp_input;
 mod smtp_output;
 mod user;
 
+use crate::admin;
 use crate::spool::{PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
-use crate::{admin, role};
 use compose::InputMessage;
 use error::SendmailError;
 use options::{Mode, Options};
@@ -78,7 +78,7 @@ fn run(options: Options) -> Result<(), SendmailError> {
     match options.mode {
         Mode::Send => send(spool, &options),
         Mode::Smtp => {
-            let host = OwnHost::new(&role::machine_host_name());
+            let host = OwnHost::new(&config::machine_host_name());
             let store = |envelope: &SpoolEnvelope, content: &[u8]| {
                 let envelope = host.strip_envelope(envelope);
                 hand_over(spool, &envelope, &host.strip_header(content))
@@ -154,7 +154,7 @@ fn send(spool: Option<&Spool>, options: &Options) -> Result<(), SendmailError> {
     }
     let content = compose::read_message(io::stdin().lock(), options.ignores_dot)?;
     let (message, user) = (InputMessage::new(&content), LocalUser::current());
-    let host = OwnHost::new(&role::machine_host_name());
+    let host = OwnHost::new(&config::machine_host_name());
     let envelope = compose::build_envelope(options, &user, &host, &message, spool.is_some())?;
     let author = match envelope.sender.as_str() {
         "" => &user.login,

@@ -4,18 +4,17 @@
 use std::path::Path;
 use std::time::Duration;
 
+use config::{SecretReader, socket};
 use terminal::Failure;
 
 use super::error::SendmailError;
-use crate::resource_dir::{self, socket};
-use crate::secret_files::SecretReader;
 
 /// How long to wait for the relay. It loads the largest alias files within seconds.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Checks the alias files that the resources in `dir` name.
 pub async fn run(dir: &Path) -> Result<(), SendmailError> {
-    let compiled = resource_dir::compile_dir(dir).map_err(Failure::failed);
+    let compiled = config::compile_dir(dir).map_err(Failure::failed);
     let (mut compiled, _) = compiled.map_err(SendmailError::Config)?;
     // The salt is irrelevant, because no logins are verified here.
     let loaded = SecretReader::new(dir, b"").read(&mut compiled);

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use config::CatalogReceiver;
 use edge::LocalSubmitter;
 use message::Ulid;
 use rpc::QueueClient;
@@ -23,7 +24,6 @@ use util::clock::unix_ms;
 
 use super::attempt::{Attempt, Outcome, blocking};
 use super::{Spool, SpoolEntry, SpoolListing};
-use crate::config_watch::CatalogReceiver;
 
 /// Interval between checks of the directory's modification time.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -89,7 +89,7 @@ const METRICS_BY_CRATE: &[CrateMetrics] = &[
     },
     CrateMetrics {
         component: "all nodes",
-        paths: &["crates/postroad/src"],
+        paths: &["crates/process/config/src", "crates/postroad/src"],
         types: &[
             ("counter", &[postroad::CPU_SECONDS]),
             ("gauge", postroad::GAUGES),

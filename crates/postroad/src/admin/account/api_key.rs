@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use config::SECRETS_DIR_NAME;
 use resource::CompiledResources;
 use resource::document::AccountBody;
 use resource::encode::API_KEY_HASHES_MAX;
@@ -14,7 +15,6 @@ use terminal::out::print_json;
 use super::directory::AccountFileDirectory;
 use super::rollout::RolloutStatus;
 use super::{Handout, account_key, print_result, yaml_edit};
-use crate::secret_files::SECRETS_DIR_NAME;
 
 /// Generates a key for an account. The thread's generator is cryptographically secure.
 pub fn generate(namespace: &str, name: &str) -> ApiKey {

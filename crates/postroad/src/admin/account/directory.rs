@@ -7,6 +7,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use config::SecretReader;
 use prost::Message;
 use resource::document::AccountBody;
 use resource::{CompiledResources, DocumentKey, DocumentKind, declares_account, declares_nothing};
@@ -14,8 +15,6 @@ use terminal::Failure;
 
 use super::api_key::missing_http_listener_warning;
 use super::yaml_edit::YamlEdit;
-use crate::resource_dir;
-use crate::secret_files::SecretReader;
 
 /// The YAML document separator.
 const YAML_DOCUMENT_SEPARATOR: &str = "---";
@@ -41,7 +40,7 @@ impl AccountFileDirectory {
     /// # Errors
     /// The directory is unreadable or invalid.
     pub fn read(path: &Path) -> Result<AccountFileDirectory, Failure> {
-        let (texts, notes) = resource_dir::read_resource_texts(path).map_err(Failure::failed)?;
+        let (texts, notes) = config::read_resource_texts(path).map_err(Failure::failed)?;
         let (compiled, faults) = compile_resource_files(path, texts.clone())?;
         for fault in notes.into_iter().chain(faults) {
             eprintln!("postroad: warning: {fault}");
@@ -199,7 +198,7 @@ fn compile_resource_files(
     path: &Path,
     texts: Vec<(String, String)>,
 ) -> Result<(CompiledResources, Vec<String>), Failure> {
-    let mut compiled = resource_dir::compile_texts(path, texts).map_err(Failure::failed)?;
+    let mut compiled = config::compile_texts(path, texts).map_err(Failure::failed)?;
     // The password verifiers are only compared within this process, so any constant salt works.
     let found = SecretReader::new(path, b"").read(&mut compiled);
     Ok((compiled, found.faults))

@@ -247,7 +247,7 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     let directory = AccountFileDirectory::lock(dir)?;
     let key = account_key(&account.namespace, name);
     if let Some(secret) = directory.password_secret_name(&key) {
-        let dir = dir.join(crate::secret_files::SECRETS_DIR_NAME).join(secret);
+        let dir = dir.join(config::SECRETS_DIR_NAME).join(secret);
         return Err(Failure::Failed(format!(
             "the password of account {name} is stored in {}: write the new password to the file \
              `password` there, and keep the old one in `previousPassword` while applications still \

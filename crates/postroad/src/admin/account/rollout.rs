@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use config::socket::{self, NotInEffect};
 use terminal::Failure;
 use terminal::table::sanitize_for_terminal;
-
-use crate::resource_dir::socket::{self, NotInEffect};
 
 /// The rollout status of a saved change.
 pub struct RolloutStatus<'a> {

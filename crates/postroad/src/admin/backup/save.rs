@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use config::alias_file_path;
 use rpc::QueueClient;
 use settings::Backup;
 use suppression::{SuppressionEntry, SuppressionTable, file};
@@ -20,8 +21,6 @@ use super::archive::{
 };
 use super::{backup_folders, cluster_keys, connect_without_dev_fallback};
 use crate::admin::suppress;
-use crate::resource_dir;
-use crate::secret_files::alias_file_path;
 
 /// Prefix of the config writer names (owners of config documents) that queue nodes use to store
 /// their own state, such as delivery pauses.
@@ -139,7 +138,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
 /// Names the alias files that the resources in `dir` use from elsewhere.
 fn outside_alias_file_notes(dir: &Path) -> BTreeSet<String> {
     // A directory with invalid resources is backed up all the same.
-    let (compiled, _) = resource_dir::compile_dir(dir).unwrap_or_default();
+    let (compiled, _) = config::compile_dir(dir).unwrap_or_default();
     let files = compiled.alias_sources.iter().flat_map(|it| &it.spec.files);
     let is_inside = |path: &PathBuf| {
         let rest = path.strip_prefix(dir);

@@ -1,6 +1,7 @@
 //! `postroad check --from --to`: shows what a relay with this configuration would do with a
 //! message.
 
+use config::SECRETS_DIR_NAME;
 use delivery::{DeliveryPreview, QueuedMail, SigningPreview};
 use edge::preview::{AcceptancePreview, Submission};
 use message::Domain;
@@ -16,7 +17,6 @@ use terminal::table::sanitize_for_terminal;
 
 use super::summary::describe_route;
 use crate::admin::history::text::non_empty_or;
-use crate::secret_files::SECRETS_DIR_NAME;
 
 /// The outcome for one message. This is also the JSON output.
 #[derive(Debug, Serialize)]
@@ -83,7 +83,7 @@ fn build_report(settings: &Check, from: &str, catalog: &Catalog) -> Result<Messa
             ))
         })
     });
-    let hostnames = crate::role::process_hostnames(settings.hostname.as_deref())?;
+    let hostnames = config::process_hostnames(settings.hostname.as_deref())?;
     let hostname = Domain::parse(hostnames.for_edge(Some(catalog)).name);
     let sender = strip_angle_brackets(from);
     let to = settings.to.iter();

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
+use config::{FileTexts, PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE, validate_single_line};
 use resource::{parse_domain, parse_hostname};
 use sasl::Secret;
 use settings::{Provider, SmartHostRelay, Up};
@@ -14,8 +15,6 @@ use terminal::Failure;
 use super::inputs::{self, SmartHost};
 use super::templates;
 use crate::admin::password;
-use crate::resource_dir::FileTexts;
-use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE, validate_single_line};
 
 /// Name of the directory for generated resources, inside the data directory.
 const GENERATED_CONFIG_DIR: &str = "generated-config";

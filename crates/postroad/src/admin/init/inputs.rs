@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal};
 use std::net::IpAddr;
 
 use clap::ValueEnum;
+use config::validate_single_line;
 use resource::{SmartHostProvider, parse_dns_label, parse_domain, parse_hostname};
 use sasl::Secret;
 use settings::{Init, Provider};
 use terminal::Failure;
 
 use crate::admin::password;
-use crate::secret_files::validate_single_line;
 
 const SUBMISSION_PORT: u16 = 587;
 /// Providers per line, chosen so that the list fits in 80 columns.

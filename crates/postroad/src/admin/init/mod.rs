@@ -7,6 +7,7 @@ mod templates;
 use std::path::Path;
 
 use ::doctor::Record;
+use config::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE};
 use resource::DkimAlgorithm;
 use settings::{DEFAULT_DATA_DIR, DEFAULT_DKIM_SELECTOR, Init};
 use terminal::Failure;
@@ -14,8 +15,6 @@ use terminal::table::shell_quote;
 
 use super::account::{self, InitialAccount};
 use super::{dkim, new_file};
-use crate::resource_dir;
-use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE};
 use inputs::InitInputs;
 
 /// Runs `postroad init`. Writes nothing until all inputs are collected and valid.
@@ -26,7 +25,7 @@ pub fn run(settings: &Init) -> Result<(), Failure> {
     let account = account::build_initial_account(&answers.account, &answers.domain);
     let mut files = templates::resource_files(&answers);
     files.push((account.file_name.clone(), account.yaml.clone()));
-    resource_dir::compile_texts(dir, files.clone()).map_err(Failure::usage)?;
+    config::compile_texts(dir, files.clone()).map_err(Failure::usage)?;
     let record = write(dir, &answers, &files).map_err(|error| {
         let dir = dir.display();
         Failure::failed(format!("{error}; {dir} may be incomplete"))

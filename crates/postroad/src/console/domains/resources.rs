@@ -48,7 +48,7 @@ impl DeclaredResources {
     pub async fn read(console: &ConsoleState) -> Result<DeclaredResources, Failure> {
         if let Some(dir) = admin_resource_dir(console).map(Path::to_owned) {
             let work = move || {
-                let compiled = crate::resource_dir::compile_dir(&dir);
+                let compiled = config::compile_dir(&dir);
                 let (compiled, _) = compiled.map_err(Failure::failed)?;
                 Ok(DeclaredResources::from_files(&compiled))
             };

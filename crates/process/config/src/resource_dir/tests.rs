@@ -224,7 +224,7 @@ fn resource_files_are_recognized_and_misnamed_ones_noted() {
 
 #[test]
 fn every_resource_in_the_manual_compiles() {
-    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3);
     let mut shown = 0;
     let docs = checkout.unwrap().join("docs");
     let folders = ["getting-started", "guides", "operations", "design"];

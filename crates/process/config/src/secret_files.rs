@@ -51,7 +51,9 @@ const LOGIN_FILE_NAMES: [&str; 7] = [
     CertificateBody::CERTIFICATE_FILE_NAME,
     CertificateBody::KEY_FILE_NAME,
 ];
+/// Name of the file with the user name in a Secret's directory.
 pub const USERNAME_FILE: &str = "username";
+/// Name of the file with the password in a Secret's directory.
 pub const PASSWORD: &str = "password";
 const CLIENT_SECRET_FILE: &str = "client-secret";
 const REFRESH_TOKEN_FILE: &str = "refresh-token";

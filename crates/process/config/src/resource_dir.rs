@@ -347,7 +347,7 @@ impl DirWatcher {
                 if retry_secrets
                     && found.secrets.should_retry
                     && self.rejected_fingerprint.is_none() => {}
-            Ok(found) => crate::threads::run_blocking(|| self.publish_snapshot(found)),
+            Ok(found) => crate::blocking::run_blocking(|| self.publish_snapshot(found)),
             Err(error) => {
                 // I/O errors can be transient, so retry even if the files have not changed.
                 self.rejected_fingerprint = match error {

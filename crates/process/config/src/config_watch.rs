@@ -21,10 +21,10 @@ use terminal::Failure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::blocking;
 use crate::resource_dir::WatchedDir as Files;
 use crate::resource_dir::socket;
 use crate::secret_files::SECRETS_DIR_NAME;
-use crate::threads;
 use credentials::CredentialDecryptor;
 use keys::DkimKeyDecryptor;
 use sinks::WebhookSecretDecryptor;
@@ -184,7 +184,7 @@ impl ConfigWatcher {
                 news = self.stream.next() => {
                     let has_declared_changes = changes_declared_config(&news);
                     if has_declared_changes {
-                        threads::run_blocking(|| self.received.apply_update(news));
+                        blocking::run_blocking(|| self.received.apply_update(news));
                     } else {
                         self.received.apply_update(news);
                         let rejections = self.received.logged_rejections.clone();
@@ -195,7 +195,7 @@ impl ConfigWatcher {
                 () = wait_for_pool_change(&mut self.pool), if self.received.is_complete => {}
                 () = tokio::time::sleep(UNSEAL_RETRY_INTERVAL), if needs_retry => {}
             }
-            let rejected = threads::run_blocking(|| self.publish_config());
+            let rejected = blocking::run_blocking(|| self.publish_config());
             self.log_status_and_set_metrics(&rejected);
             self.acknowledge_revision(rejected).await;
         }

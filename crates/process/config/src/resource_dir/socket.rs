@@ -42,15 +42,19 @@ struct Answer {
 /// Why a change is not known to be in effect on a node.
 #[derive(Debug, thiserror::Error)]
 pub enum NotInEffect {
+    /// The node rejected the directory, for this reason.
     #[error(
         "the node rejected the configuration directory and is keeping its previous configuration: \
          {0}"
     )]
     Rejected(String),
+    /// The node cannot use an alias file, for this reason.
     #[error("the node cannot use an alias file and is keeping its previous aliases: {0}")]
     AliasFile(String),
+    /// The node did not answer within this time.
     #[error("the node did not confirm the change within {} s; check the node's log, or increase --wait", .0.as_secs())]
     Timeout(Duration),
+    /// The node's socket failed.
     #[error("cannot query the node: {0}")]
     Io(#[from] io::Error),
 }

@@ -1,0 +1,32 @@
+//! Loads the configuration of a node or a command, from a resource directory or from the queue.
+//!
+//! ```text
+//! resource_dir.rs  loads and reloads a resource directory
+//! secret_files.rs  reads the Secrets stored next to the resources
+//! dkim_files.rs    reads the DKIM keys among them
+//! config_watch.rs  watches a node's config, in a directory or in the queue
+//! hostname.rs      the host names of this process
+//! ```
+
+mod blocking;
+mod config_watch;
+mod dkim_files;
+mod hostname;
+mod resource_dir;
+mod secret_files;
+
+pub use blocking::run_blocking;
+pub use config_watch::{
+    CatalogReceiver, ConfigReceivers, read_sealing_keys, report_files, watch_config,
+    watch_directory_config, watch_files, watch_queue_config,
+};
+pub use dkim_files::{PRIVATE_KEY_FILE_NAME, read_dkim_key};
+pub use hostname::{machine_host_name, process_hostnames, smtp_hostname};
+pub use resource_dir::{
+    DirError, DirStatus, FileTexts, WatchedDir, compile_dir, compile_texts, read_resource_texts,
+    socket,
+};
+pub use secret_files::{
+    LoadedSecrets, LoginSecret, PASSWORD, PASSWORD_BYTES_MAX, SECRETS_DIR_NAME, SecretReader,
+    USERNAME_FILE, alias_file_path, validate_single_line,
+};
