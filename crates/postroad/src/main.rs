@@ -3,10 +3,8 @@
 //!
 //! ```text
 //! up.rs             runs all roles in one process
-//! first_start.rs    the data directory of `up`: cluster id, ports, certificates
 //! dev/              `up` with an inbox as the only next hop
 //! queue_config.rs   passes retry times and other settings to a queue node
-//! permissions.rs        restricts file permissions to the owner
 //! role.rs           edge, queue and delivery tasks, with readiness and shutdown handles
 //! shutdown.rs       runs the roles and shuts them down in order
 //! telemetry.rs      logging, metrics, traces and the panic hook
@@ -45,13 +43,11 @@ mod describe;
 mod dev;
 mod doctor;
 mod exit_code;
-mod first_start;
 mod health;
 mod help;
 mod inbox_command;
 mod inbox_smtp;
 mod manuals;
-mod permissions;
 mod queue_config;
 mod reputation;
 mod role;
@@ -63,6 +59,7 @@ mod threads;
 mod up;
 
 use admin::kubectl::{self, Plugin};
+use data_dir::permissions::set_private_umask;
 use settings::{Cli, Command, Queue};
 use terminal::Failure;
 use terminal::out::flush_stdout;
@@ -76,7 +73,7 @@ const VERSION: &str = env!("POSTROAD_VERSION");
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    permissions::set_private_umask();
+    set_private_umask();
     if let Some(code) = sendmail::run_if_selected() {
         return code;
     }

@@ -100,6 +100,8 @@ const PARTS: &[(&str, &[&str])] = &[
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("postroad::config_watch", "config::config_watch"),
     ("postroad::resource_dir", "config::resource_dir"),
+    ("postroad::first_start", "data_dir"),
+    ("postroad::permissions", "data_dir::permissions"),
 ];
 
 /// Returns the present target of the moved module's logs that a directive for `name` selects.

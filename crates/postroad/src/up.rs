@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use config::CatalogReceiver;
+use data_dir::{DataDir, Node};
 use resource::AuthUse;
 use rpc::client::{ClientConfig, InProcessNodeRegistry};
 use rpc::{NodeTls, QueueClient};
@@ -14,7 +15,6 @@ use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::init::from_settings::GeneratedConfig;
-use crate::first_start::{self, DataDir, Node};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::spool::pickup::Pickup;
@@ -66,10 +66,10 @@ pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
     if let Some(generated) = GeneratedConfig::new(&settings)? {
         // Lock the data directory before writing the generated config, so that a second `postroad
         // up` cannot overwrite the config of a running one.
-        data_dir = Some(first_start::open(&settings.data, settings.replicas)?);
+        data_dir = Some(data_dir::open(&settings.data, settings.replicas)?);
         settings.files = Some(generated.write(&settings.data)?);
     }
-    let open = || data_dir.map_or_else(|| first_start::open(&settings.data, settings.replicas), Ok);
+    let open = || data_dir.map_or_else(|| data_dir::open(&settings.data, settings.replicas), Ok);
     let overrides = RoleConfigOverrides {
         resolver: None,
         edges: |config| vec![config],

@@ -9,14 +9,12 @@ use resource::{DkimKeyFile, Document};
 use settings::Apply;
 use terminal::Failure;
 
-use crate::first_start;
-
 /// Loads the sealing keys, which encrypt secrets for delivery nodes.
 ///
 /// # Errors
 /// Exit code 1 if there are none.
 pub fn load_sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
-    let default_dir = || first_start::seal_dir(super::data_dir(&settings.connection));
+    let default_dir = || data_dir::seal_dir(super::data_dir(&settings.connection));
     let dir = settings.seal.clone().unwrap_or_else(default_dir);
     let keys = read_sealing_keys(&dir)?;
     match keys.newest() {

@@ -13,8 +13,6 @@ use rpc::client::ClientConfig;
 use settings::Connection;
 use terminal::Failure;
 
-use crate::first_start;
-
 pub mod account;
 pub mod backup;
 pub mod check;
@@ -56,7 +54,7 @@ pub mod why;
 /// `postroad dev` only if no other queue is specified.
 fn data_dir(flags: &Connection) -> &Path {
     if flags.queue.is_empty() && kubectl::gateway_queue_client().is_none() {
-        first_start::resolve_data_dir(&flags.data)
+        data_dir::resolve_data_dir(&flags.data)
     } else {
         flags.data.as_path()
     }
@@ -72,14 +70,14 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     let mut endpoints = flags.queue.clone();
     if endpoints.is_empty() {
         ensure_readable(&data.join("up.json"))?;
-        let found = first_start::read(data)?.ok_or_else(|| {
+        let found = data_dir::read(data)?.ok_or_else(|| {
             Failure::Unreachable(format!(
                 "no queue found in data directory {}; start `postroad up`, specify its data \
                  directory with --data, or connect to a queue with --queue and --pki",
                 data.display()
             ))
         })?;
-        if first_start::is_up_stopped(data) {
+        if data_dir::is_up_stopped(data) {
             return Err(Failure::Unreachable(format!(
                 "`postroad up` is not running in {}; start it, or use --data to specify the data \
                  directory of a running relay",
@@ -89,12 +87,12 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
         endpoints = found
             .nodes
             .iter()
-            .map(first_start::Node::client_address)
+            .map(data_dir::Node::client_address)
             .collect();
     }
     let pki = match &flags.pki {
         Some(pki) => pki.clone(),
-        None => first_start::pki_dir(data, "admin"),
+        None => data_dir::pki_dir(data, "admin"),
     };
     ensure_readable(&pki.join("tls.key"))?;
     let tls = NodeTls::load(&pki).map_err(Failure::failed)?;

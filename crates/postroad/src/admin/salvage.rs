@@ -5,13 +5,12 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
+use data_dir::permissions;
 use queue::ItemState;
 use queue_node::salvage::{SalvageError, SalvagedMessage, salvage};
 use serde_json::{Value, json};
 use settings::Salvage;
 use terminal::{Failure, ProgressLine};
-
-use crate::permissions;
 
 /// Name of the scratch directory for copies of the queue node's metadata. The directory is removed
 /// when the salvage ends.

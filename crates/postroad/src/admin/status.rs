@@ -15,7 +15,6 @@ use terminal::table::{format_size, sanitize_for_terminal, table};
 use super::config::describe_rejection;
 use super::connect;
 use super::spool::{SpoolReport, SpoolSelection};
-use crate::first_start;
 
 type NodeStatusResult = (String, Result<NodeStatus, CallError>);
 
@@ -77,7 +76,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
 /// Prints the queue nodes of a stopped `postroad up` as JSON, in the form used for unresponsive
 /// nodes.
 fn print_stopped_up(connection: &settings::Connection, failure: &Failure, spools: &SpoolReport) {
-    if let Ok(Some(up)) = first_start::read(&connection.data) {
+    if let Ok(Some(up)) = data_dir::read(&connection.data) {
         let nodes = up.nodes.iter();
         let nodes = nodes
             .map(|node| json!({ "address": node.client_address(), "error": failure.to_string() }));

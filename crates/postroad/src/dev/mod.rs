@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::console::{self, ConsoleState};
 use crate::role::{ReadinessProbe, Role};
-use crate::{first_start, inbox_smtp, shutdown, up};
+use crate::{inbox_smtp, shutdown, up};
 use next_hop::DevInboxNextHop;
 
 /// The domain whose recipients simulate failures, such as `bounce@` and `defer@`.
@@ -35,7 +35,7 @@ const WAITING_LINES_MAX: usize = 10_000;
 /// Runs `postroad dev` until a shutdown signal arrives.
 pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let data = &settings.data;
-    let opened = first_start::open_dev_data_dir(data)?;
+    let opened = data_dir::open_dev_data_dir(data)?;
     let (web_listener, web_address) = bind(settings.web_listen).map_err(|error| {
         Failure::Failed(format!(
             "cannot listen on {}: {error}; specify a different address with --web-listen",

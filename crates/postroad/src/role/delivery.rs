@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use config::{CatalogReceiver, ConfigReceivers, process_hostnames};
+use data_dir::permissions;
 use dns::Resolver;
 use futures::future::{FutureExt, OptionFuture, TryFutureExt, try_join};
 use rpc::QueueClient;
@@ -12,7 +13,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{ReadinessProbe, Role, load_certificate, new_queue_client, node_name, run_single_role};
-use crate::permissions;
 use crate::telemetry;
 
 /// Runs `postroad delivery`.

@@ -3,6 +3,7 @@
 use std::num::NonZeroU64;
 
 use config::process_hostnames;
+use data_dir::permissions;
 use rpc::Identity;
 use rpc::client::ClientConfig;
 use settings::Disk;
@@ -11,7 +12,6 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{ReadinessProbe, Role, bounces, load_certificate, run_single_role};
-use crate::permissions;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::reputation;
 use crate::telemetry;

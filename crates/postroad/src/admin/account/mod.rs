@@ -27,7 +27,6 @@ use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 
 use super::password;
-use crate::first_start;
 pub(super) use api_key::{api_key_fingerprints, describe_api_keys, missing_http_listener_warning};
 use client_settings::ClientSettings;
 use directory::AccountFileDirectory;
@@ -152,7 +151,7 @@ pub(super) fn self_signed_certificate_warning(data: &Path) -> String {
          to\n  {}\nClients that verify certificates fail until they trust that file, even if they \
          do not\nlog in. Set SSL_CERT_FILE to that path (Node.js: NODE_EXTRA_CA_CERTS), or start \
          the relay\nwith --tls and a certificate from a CA that the clients trust.",
-        first_start::tls_dir(data).join("tls.crt").display()
+        data_dir::tls_dir(data).join("tls.crt").display()
     )
 }
 

@@ -8,11 +8,10 @@ pub mod save;
 
 use std::path::{Path, PathBuf};
 
+use data_dir::{seal_dir, tls_dir};
 use rpc::QueueClient;
 use settings::{Connection, Directories};
 use terminal::Failure;
-
-use crate::first_start::{seal_dir, tls_dir};
 
 /// A folder of the archive and its local directory.
 struct BackupFolder {

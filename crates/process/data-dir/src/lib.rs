@@ -1,4 +1,5 @@
 //! The data directory of `up`. The first start creates it, and later starts reuse the same cluster.
+//! Commands read it to find the queue. [`permissions`] keeps the data of every role private.
 //!
 //! ```text
 //! postroad-data/
@@ -16,6 +17,7 @@
 
 mod certificates;
 mod dev;
+pub mod permissions;
 mod running;
 
 use std::fs::{self, File};
@@ -27,8 +29,6 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use terminal::Failure;
-
-use crate::permissions;
 
 pub use dev::{open_dev_data_dir, resolve_data_dir};
 pub use running::is_up_stopped;

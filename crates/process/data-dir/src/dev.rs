@@ -8,8 +8,7 @@ use std::path::Path;
 use settings::{DEFAULT_DATA_DIR, DEV_DATA_DEFAULT};
 use terminal::Failure;
 
-use super::{DataDir, io_failure, lock, open_locked, running};
-use crate::permissions;
+use crate::{DataDir, io_failure, lock, open_locked, permissions, running};
 
 /// Name of the file that marks a data directory as belonging to `postroad dev`.
 const DEV_MARKER_FILE: &str = "DEV";
@@ -81,7 +80,7 @@ fn has_dev_marker(data: &Path) -> Result<bool, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::first_start::open;
+    use crate::open;
 
     #[test]
     fn up_and_dev_refuse_each_others_directory() {

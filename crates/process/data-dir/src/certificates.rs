@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rpc::{NodeTls, Role, pki};
 use terminal::Failure;
 
-use super::{Installation, io_failure, pki_dir};
+use crate::{Installation, io_failure, pki_dir};
 
 /// A certificate with less remaining validity than this is renewed. Certificates last 365 days, so
 /// renewal is exercised every two months, and a failure leaves most of a year to fix it.
@@ -199,7 +199,7 @@ fn reissue_certificate(data: &Path, holder: &CertificateHolder, dir: &Path) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::first_start::open;
+    use crate::open;
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
