@@ -18,7 +18,6 @@
 //! account_events.rs finds the account that sent the mail of each event
 //! reputation/       bounce and complaint rates of senders, and holds on their mail
 //! sendmail/         the traditional sendmail, mailq and newaliases
-//! spool/            the directory through which sendmail hands mail to the relay
 //! help.rs           the layout of `--help`
 //! manuals.rs        shell completions and man pages
 //! admin/            status, queue, history, why, pause, members, apply, get, config, send,
@@ -53,7 +52,6 @@ mod reputation;
 mod role;
 mod sendmail;
 mod shutdown;
-mod spool;
 mod telemetry;
 mod threads;
 mod up;

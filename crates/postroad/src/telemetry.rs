@@ -102,6 +102,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("postroad::resource_dir", "config::resource_dir"),
     ("postroad::first_start", "data_dir"),
     ("postroad::permissions", "data_dir::permissions"),
+    ("postroad::spool", "spool"),
 ];
 
 /// Returns the present target of the moved module's logs that a directive for `name` selects.

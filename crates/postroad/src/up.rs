@@ -11,14 +11,14 @@ use data_dir::{DataDir, Node};
 use resource::AuthUse;
 use rpc::client::{ClientConfig, InProcessNodeRegistry};
 use rpc::{NodeTls, QueueClient};
+use spool::{Pickup, known};
 use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::init::from_settings::GeneratedConfig;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
-use crate::spool::pickup::Pickup;
-use crate::{console_command, health, shutdown, spool, telemetry};
+use crate::{console_command, health, shutdown, telemetry};
 
 /// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
 /// disk is shared with other uses.
@@ -161,9 +161,9 @@ pub async fn start_roles(
     let mut pickup = None;
     if let Some(dir) = &settings.spool.spool {
         let admin = local_queue_client(&data_dir, rpc::Role::Admin, &local)?;
-        pickup = Some(Pickup::open(dir, Some(admin))?);
+        pickup = Some(Pickup::open(dir, Some(admin)).map_err(Failure::failed)?);
     }
-    if let Err(error) = spool::known::update(&settings.data, settings.spool.spool.as_deref()) {
+    if let Err(error) = known::update(&settings.data, settings.spool.spool.as_deref()) {
         tracing::warn!(%error, "cannot record the spool directory in the data directory; set POSTROAD_SPOOL for `why` and `status`");
     }
     for config in (overrides.edges)(config) {

@@ -7,12 +7,11 @@ use std::path::Path;
 use message::{Mailbox, Ulid};
 use serde_json::{Value, json};
 use settings::Connection;
+use spool::{
+    PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, PickupStatus, Spool, SpoolEntry, SpoolFile, known,
+};
 use terminal::table::{format_time_span, sanitize_for_terminal};
 use util::clock::unix_ms;
-
-use crate::spool::{
-    self, PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, PickupStatus, Spool, SpoolEntry, SpoolFile,
-};
 
 /// Maximum files opened per directory, which bounds the time of a command.
 const FILES_READ_MAX: usize = 10_000;
@@ -112,7 +111,7 @@ fn find_spools(connection: &Connection) -> Vec<Spool> {
         return Vec::new();
     }
     let is_up = connection.queue.is_empty();
-    let known = is_up.then(|| spool::known::read(super::data_dir(connection)));
+    let known = is_up.then(|| known::read(super::data_dir(connection)));
     if let Some(known) = known.filter(|known| !known.is_empty()) {
         return known;
     }

@@ -10,6 +10,7 @@ use futures::future::OptionFuture;
 use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
 use settings::Source;
+use spool::Pickup;
 use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +18,6 @@ use super::{
     ReadinessProbe, Role, build_resolver, load_certificate, new_queue_client, node_name,
     run_single_role,
 };
-use crate::spool::pickup::Pickup;
 use crate::telemetry;
 
 /// The server-to-server SMTP port. Password guessers try it first, so only an EdgePool can enable
@@ -50,7 +50,8 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     config.log_addresses = settings.logs.log_addresses;
     config.resolver = build_resolver(&settings.name_servers, &config_receivers.catalog)?;
     let pickup = settings.spool.spool.map(|dir| Pickup::open(&dir, None));
-    let (role, ..) = start_edge_role(config, queue, config_receivers.catalog, pickup.transpose()?)?;
+    let pickup = pickup.transpose().map_err(Failure::failed)?;
+    let (role, ..) = start_edge_role(config, queue, config_receivers.catalog, pickup)?;
     run_single_role(role, settings.admin, metrics).await
 }
 

@@ -12,12 +12,12 @@ use message::submission::{
     DefaultHeaderFields, SubmissionHeaderFixer, is_field_signed, signed_field_count,
 };
 use message::{AddressError, DsnNotifyFlags, Mailbox};
+use spool::{SpoolEnvelope, SpoolRecipient};
 
 use super::error::SendmailError;
 use super::options::Options;
 use super::own_host::OwnHost;
 use super::user::LocalUser;
-use crate::spool::{SpoolEnvelope, SpoolRecipient};
 
 /// Maximum bytes of a message: the largest limit that a relay can be configured with.
 pub const MESSAGE_BYTES_MAX: u64 = 128 << 20;

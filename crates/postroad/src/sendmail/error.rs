@@ -4,10 +4,10 @@ use std::io;
 use std::path::PathBuf;
 
 use message::{AddressError, Reply};
+use spool::SpoolEnvelope;
 use terminal::Failure;
 
 use super::compose::MESSAGE_BYTES_MAX;
-use crate::spool::SpoolEnvelope;
 
 const EX_USAGE: u8 = 64;
 const EX_DATAERR: u8 = 65;

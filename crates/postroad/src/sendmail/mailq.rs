@@ -7,11 +7,11 @@ use std::io::ErrorKind;
 use message::escape::single_line;
 use proto::v1::{ItemFilter, ItemSummary};
 use settings::Connection;
+use spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 use terminal::Failure;
 
 use super::error::SendmailError;
 use crate::admin::{self, item};
-use crate::spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 
 /// Maximum queue items listed, which bounds time and memory. The last line counts all messages.
 const ITEMS_LISTED_MAX: usize = 100_000;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use clap::{Args, FromArgMatches};
 use proto::v1::AdminAction;
 use smtp::server::SubmittedContent;
+use spool::{PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
 use terminal::{Failure, out};
 
 mod compose;
@@ -26,7 +27,6 @@ mod smtp_output;
 mod user;
 
 use crate::admin;
-use crate::spool::{PACKAGE_DATA_DIR, PACKAGE_SPOOL_DIR, Spool, SpoolEnvelope};
 use compose::InputMessage;
 use error::SendmailError;
 use options::{Mode, Options};
@@ -239,8 +239,9 @@ fn block_on(command: impl Future<Output = Result<(), SendmailError>>) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use spool::Pickup;
+
     use super::*;
-    use crate::spool::pickup::Pickup;
 
     #[test]
     fn a_leftover_default_directory_takes_mail_only_while_a_relay_reads_it() {

@@ -4,9 +4,9 @@
 use message::header::{Field, field_name, split_fields};
 use message::mime::address_spans;
 use message::submission::is_field_signed;
+use spool::SpoolEnvelope;
 
 use super::compose::ADDRESS_FIELDS;
-use crate::spool::SpoolEnvelope;
 
 /// The names of this machine that are not in the DNS.
 pub struct OwnHost {

@@ -9,10 +9,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use message::{Reply, ReplyParser};
+use spool::SpoolEnvelope;
 
 use super::error::SendmailError;
 use super::own_host::OwnHost;
-use crate::spool::SpoolEnvelope;
 
 /// Timeout for each read and write. The relay answers well within it even if its queue is down.
 const IO_TIMEOUT: Duration = Duration::from_secs(120);

@@ -89,7 +89,11 @@ const METRICS_BY_CRATE: &[CrateMetrics] = &[
     },
     CrateMetrics {
         component: "all nodes",
-        paths: &["crates/process/config/src", "crates/postroad/src"],
+        paths: &[
+            "crates/process/config/src",
+            "crates/accept/spool/src",
+            "crates/postroad/src",
+        ],
         types: &[
             ("counter", &[postroad::CPU_SECONDS]),
             ("gauge", postroad::GAUGES),

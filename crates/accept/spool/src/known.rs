@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::Spool;
+use crate::Spool;
 
 const LIST_FILE: &str = "spools.json";
 
@@ -37,5 +37,5 @@ pub fn update(data: &Path, current: Option<&Path>) -> io::Result<()> {
         return Ok(());
     }
     let list = serde_json::to_vec(&roots)?;
-    super::replace_file(&data.join(LIST_FILE), super::PRIVATE_FILE_MODE, &list)
+    crate::replace_file(&data.join(LIST_FILE), crate::PRIVATE_FILE_MODE, &list)
 }

@@ -10,7 +10,7 @@ use message::{EnhancedCode, Reply};
 use tokio::task::spawn_blocking;
 use util::clock::unix_ms;
 
-use super::{PickupStatus, Spool, SpoolEntry, SpoolFile};
+use crate::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 
 /// How long refused mail waits for a configuration that accepts it. This is time to react to the
 /// alert, and no retry lifetime is shorter.

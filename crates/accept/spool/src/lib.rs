@@ -29,9 +29,10 @@ use message::Ulid;
 mod attempt;
 mod file;
 pub mod known;
-pub mod pickup;
+mod pickup;
 
 pub use file::{PickupStatus, SpoolEnvelope, SpoolFile, SpoolRecipient};
+pub use pickup::{OpenError, Pickup};
 
 /// The data directory of the Debian package, whose relay reads [`PACKAGE_SPOOL_DIR`].
 pub const PACKAGE_DATA_DIR: &str = "/var/lib/postroad";
@@ -59,8 +60,11 @@ pub struct Spool {
 /// A message file, as listed in the directory.
 #[derive(Clone, Copy, Debug)]
 pub struct SpoolEntry {
+    /// The message's ID, which is also the file's name.
     pub id: Ulid,
+    /// The user ID of the sender.
     pub owner: u32,
+    /// The size of the file, including the envelope.
     pub bytes: u64,
     /// When it was stored, in Unix milliseconds.
     pub arrived_ms: u64,
@@ -77,14 +81,17 @@ pub struct SpoolListing {
 }
 
 impl Spool {
+    /// Names a spool directory, without accessing it.
     pub fn new(root: impl Into<PathBuf>) -> Spool {
         Spool { root: root.into() }
     }
 
+    /// Returns the path of the directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
+    /// Returns the directory to which users add messages.
     pub fn incoming_dir(&self) -> PathBuf {
         self.root.join("incoming")
     }
@@ -182,6 +189,7 @@ impl Spool {
         self.incoming_dir().join(name)
     }
 
+    /// Lists the directory of incoming mail.
     pub fn list(&self) -> io::Result<SpoolListing> {
         let mut listing = SpoolListing::default();
         for entry in fs::read_dir(self.incoming_dir())? {

@@ -11,7 +11,7 @@ use message::{DsnNotifyFlags, MessageDsnParams, RecipientDsnParams, ReturnConten
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use super::{Spool, SpoolEntry, replace_public_file};
+use crate::{Spool, SpoolEntry, replace_public_file};
 
 const FORMAT_VERSION: u32 = 1;
 /// Takes the place of the nonce in the name of a status file if the nonce cannot be read.
@@ -25,6 +25,7 @@ const FIRST_LINE_BYTES_MAX: u64 = 8 << 20;
 pub struct SpoolEnvelope {
     /// Empty for the null sender.
     pub sender: String,
+    /// At most [`SpoolEnvelope::RECIPIENTS_MAX`].
     pub recipients: Vec<SpoolRecipient>,
     /// The RET parameter: true for FULL and false for HDRS.
     pub returns_body: Option<bool>,
@@ -32,8 +33,10 @@ pub struct SpoolEnvelope {
     pub envid: String,
 }
 
+/// A recipient and its DSN parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpoolRecipient {
+    /// The address as the user gave it.
     pub address: String,
     /// The NOTIFY parameter, as [`DsnNotifyFlags::bits`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,11 +77,15 @@ pub struct PickupStatus {
 /// An open message file.
 #[derive(Debug)]
 pub struct SpoolFile {
+    /// The envelope from the file's first line.
     pub envelope: SpoolEnvelope,
+    /// The default if the relay has recorded nothing.
     pub status: PickupStatus,
     /// Positioned at the start of the content.
     pub content: File,
+    /// Where the content starts in the file, in bytes.
     pub content_offset: u64,
+    /// The size of the content.
     pub content_bytes: u64,
     /// Unique to this message, and unknown to other users.
     pub secret_name: String,
@@ -89,6 +96,7 @@ impl SpoolEnvelope {
     /// lists belong to a mailing list program.
     pub const RECIPIENTS_MAX: usize = 10_000;
 
+    /// Returns the DSN parameters of the MAIL command.
     pub fn dsn(&self) -> MessageDsnParams {
         let part = |has_body| {
             if has_body {
@@ -115,6 +123,7 @@ impl SpoolEnvelope {
 }
 
 impl SpoolRecipient {
+    /// Returns the DSN parameters of the RCPT command.
     pub fn dsn(&self) -> RecipientDsnParams {
         RecipientDsnParams {
             notify: self.notify.and_then(DsnNotifyFlags::from_bits),

@@ -7,23 +7,25 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use config::CatalogReceiver;
 use edge::LocalSubmitter;
 use message::Ulid;
+use resource::Catalog;
 use rpc::QueueClient;
-use terminal::Failure;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use util::LogLimiter;
 use util::clock::unix_ms;
 
-use super::attempt::{Attempt, Outcome, blocking};
-use super::{Spool, SpoolEntry, SpoolListing};
+use crate::attempt::{Attempt, Outcome, blocking};
+use crate::{Spool, SpoolEntry, SpoolListing};
+
+/// The current catalog. `None` until the first config arrives.
+type CatalogReceiver = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// Interval between checks of the directory's modification time.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,6 +46,19 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const QUEUE_SIZE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between warnings about a spool directory that cannot be read or written.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why a relay cannot read a spool directory.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// Another relay has locked the directory.
+    #[error("another relay uses the spool directory {0}; stop it, or change --spool")]
+    InUse(PathBuf),
+    /// The directory cannot be created or locked.
+    #[error(
+        "cannot use the spool directory {0}: {1}; it must belong to the user that runs the relay"
+    )]
+    Io(PathBuf, std::io::Error),
+}
 
 /// A spool directory that this process has locked.
 pub struct Pickup {
@@ -86,19 +101,14 @@ struct Worker {
 
 impl Pickup {
     /// Prepares and locks the directory. With `queue`, the queue's size is published in it.
-    pub fn open(dir: &Path, queue: Option<QueueClient>) -> Result<Pickup, Failure> {
+    pub fn open(dir: &Path, queue: Option<QueueClient>) -> Result<Pickup, OpenError> {
         let spool = Spool::new(dir);
-        let locks = spool.prepare_and_lock().map_err(|error| {
-            let dir = dir.display();
-            Failure::Failed(if error.kind() == ErrorKind::WouldBlock {
-                format!("another relay uses the spool directory {dir}; stop it, or change --spool")
-            } else {
-                format!(
-                    "cannot use the spool directory {dir}: {error}; it must belong to the user \
-                     that runs the relay"
-                )
-            })
-        })?;
+        let locks = spool
+            .prepare_and_lock()
+            .map_err(|error| match error.kind() {
+                ErrorKind::WouldBlock => OpenError::InUse(dir.into()),
+                _ => OpenError::Io(dir.into(), error),
+            })?;
         Ok(Pickup {
             spool,
             _locks: locks,
