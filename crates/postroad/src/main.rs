@@ -15,8 +15,6 @@
 //! console/          the pages of the web console, served by console_command.rs
 //! inbox_command.rs  the server for `delivery.catch`
 //! inbox_smtp.rs     receives mail for that server and for `dev`
-//! account_events.rs finds the account that sent the mail of each event
-//! reputation/       bounce and complaint rates of senders, and holds on their mail
 //! sendmail/         the traditional sendmail, mailq and newaliases
 //! help.rs           the layout of `--help`
 //! manuals.rs        shell completions and man pages
@@ -34,7 +32,6 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-mod account_events;
 mod admin;
 mod console;
 mod console_command;
@@ -48,7 +45,6 @@ mod inbox_command;
 mod inbox_smtp;
 mod manuals;
 mod queue_config;
-mod reputation;
 mod role;
 mod sendmail;
 mod shutdown;

@@ -103,6 +103,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("postroad::first_start", "data_dir"),
     ("postroad::permissions", "data_dir::permissions"),
     ("postroad::spool", "spool"),
+    ("postroad::reputation", "reputation"),
 ];
 
 /// Returns the present target of the moved module's logs that a directive for `name` selects.

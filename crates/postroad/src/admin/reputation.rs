@@ -1,6 +1,8 @@
 //! `postroad reputation`: lists senders' bounce and complaint rates, and ends their holds.
 
 use proto::v1::AdminAction;
+use reputation::store::Hold;
+use reputation::{Counts, store};
 use resource::document::ReputationBody;
 use resource::reputation::{Sender, SenderKind};
 use rpc::QueueClient;
@@ -14,8 +16,6 @@ use terminal::table::{sanitize_for_terminal, table};
 use super::connect;
 use super::queue::action::{action_wording, confirm_description};
 use super::suppress::tenant_restriction;
-use crate::reputation::counts::Counts;
-use crate::reputation::store::{self, Hold};
 
 mod release;
 

@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 
 use config::process_hostnames;
 use data_dir::permissions;
+use reputation::monitor;
 use rpc::Identity;
 use rpc::client::ClientConfig;
 use settings::Disk;
@@ -13,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ReadinessProbe, Role, bounces, load_certificate, run_single_role};
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
-use crate::reputation;
 use crate::telemetry;
 
 /// Runs `postroad queue`.
@@ -64,7 +64,7 @@ pub fn start_queue_role(
     tokio::spawn(stop.clone().run_until_cancelled_owned(suppressing));
     let catalog = config_senders.suppression();
     let address = config.advertise_client.clone();
-    let watching = reputation::monitor::run(client.clone(), address, config_senders.suppression());
+    let watching = monitor::run(client.clone(), address, config_senders.suppression());
     tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
     let following = config_source.forward_updates(client, ready, config_senders, stop.clone());
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));

@@ -92,6 +92,7 @@ const METRICS_BY_CRATE: &[CrateMetrics] = &[
         paths: &[
             "crates/process/config/src",
             "crates/accept/spool/src",
+            "crates/cluster/reputation/src",
             "crates/postroad/src",
         ],
         types: &[

@@ -6,6 +6,7 @@ use std::time::Duration;
 use events::{
     Event, EventCounts, EventFilter, EventKind, ReportDimension, ReportQuery, ReportTable,
 };
+use reputation::{AccountEventReader, Principal};
 use rpc::CallError;
 use rpc::client::HistoryClient;
 use settings::history::ReportGrouping;
@@ -13,7 +14,6 @@ use terminal::ProgressLine;
 
 use super::text::format_time;
 use super::{CATCH_UP_PAUSE, HOUR_MS};
-use crate::account_events::{AccountEventReader, Principal};
 
 /// Builds a statistics report that filters or groups by account. `by` replaces `query.by`.
 pub async fn build_report_by_account(
@@ -39,7 +39,7 @@ pub async fn build_report_by_account(
         ..EventFilter::default()
     };
     let by_tag = query.group_by.contains(&ReportDimension::Tag);
-    let reader = AccountEventReader::new(history.clone());
+    let reader = AccountEventReader::new(history.clone(), super::warn_of_unknown_account);
     let mut rows: BTreeMap<Vec<String>, EventCounts> = BTreeMap::new();
     let mut progress = ProgressLine::start("Reading events", None);
     table.total = EventCounts::default();

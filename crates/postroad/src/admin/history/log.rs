@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use events::{Event, EventFilter, EventId, EventKind};
 use futures::future::{select_all, try_join_all};
+use reputation::{AccountEventReader, EVENTS_PER_READ_MAX};
 use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 use settings::Output;
@@ -15,7 +16,6 @@ use terminal::{Failure, out};
 
 use super::text::{format_event_detail, format_subject_and_tags, format_time, non_empty_or};
 use super::{CATCH_UP_PAUSE, HOUR_MS};
-use crate::account_events::{AccountEventReader, EVENTS_PER_READ_MAX};
 use crate::admin::connect;
 use crate::admin::names::{self, MailSelection};
 
@@ -51,9 +51,12 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
     let printer = EventPrinter {
         filter,
         history: client.history(),
-        account: settings
-            .account
-            .map(|name| (name, AccountEventReader::new(client.history()))),
+        account: settings.account.map(|name| {
+            (
+                name,
+                AccountEventReader::new(client.history(), super::warn_of_unknown_account),
+            )
+        }),
         output: settings.output,
         has_printed: Cell::new(false),
         outage_reported: Cell::new(false),

@@ -53,3 +53,10 @@ pub fn time_range_unix_ms(
     }
     Ok((since_ms, until_ms.unwrap_or(0)))
 }
+
+fn warn_of_unknown_account(message: message::Ulid) {
+    eprintln!(
+        "postroad: warning: some events cannot be attributed to an account because the history \
+         has no `accepted` event for their message (for example, message {message})"
+    );
+}

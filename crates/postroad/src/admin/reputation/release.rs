@@ -4,13 +4,13 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use proto::v1::{AdminAction, ItemFilter, ItemRef};
+use reputation::store;
 use resource::reputation::Sender;
 use rpc::QueueClient;
 use terminal::Failure;
 
 use crate::admin::admin_user_name;
 use crate::admin::suppress::tenant_restriction;
-use crate::reputation::store;
 
 /// How long to wait after ending a hold before looking for held mail again. In this time, edge
 /// nodes see that the hold has ended, and finish queueing the mail that they had marked as held.

@@ -7,7 +7,7 @@ use events::{Event, EventDetail, EventId, EventKind, Reason};
 use resource::Catalog;
 use resource::reputation::Sender;
 
-use super::counts::{Counts, SenderCounts, WINDOW_MS};
+use crate::counts::{Counts, SenderCounts, WINDOW_MS};
 
 /// The kinds of the events that can count.
 pub const COUNTED_KINDS: [EventKind; 5] = [

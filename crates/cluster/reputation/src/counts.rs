@@ -19,8 +19,10 @@ pub struct Counts {
     /// Recipients that a next hop accepted, or rejected as unknown.
     #[prost(uint64, tag = "2")]
     pub recipients: u64,
+    /// Recipients whose address or domain does not exist.
     #[prost(uint64, tag = "3")]
     pub bounces: u64,
+    /// Recipients who reported the mail as spam.
     #[prost(uint64, tag = "4")]
     pub complaints: u64,
 }
@@ -32,10 +34,12 @@ impl Counts {
         self.complaints += other.complaints;
     }
 
+    /// Returns the bounces as a percentage of the recipients.
     pub fn bounce_percent(&self) -> f64 {
         self.percent(self.bounces)
     }
 
+    /// Returns the complaints as a percentage of the recipients.
     pub fn complaint_percent(&self) -> f64 {
         self.percent(self.complaints)
     }
@@ -66,7 +70,7 @@ pub struct SenderCounts {
 
 impl SenderCounts {
     /// Returns empty counts that ignore mail accepted before `counted_from_ms`.
-    pub fn starting_at(counted_from_ms: u64) -> SenderCounts {
+    pub(crate) fn starting_at(counted_from_ms: u64) -> SenderCounts {
         SenderCounts {
             counted_from_ms,
             ..SenderCounts::default()
@@ -74,7 +78,7 @@ impl SenderCounts {
     }
 
     /// Adds `counts` to the periods that contain its `start_ms`.
-    pub fn add(&mut self, counts: &Counts, now_ms: u64) {
+    pub(crate) fn add(&mut self, counts: &Counts, now_ms: u64) {
         for (periods, length_ms, window_ms) in [
             (&mut self.hours, HOUR_MS, WINDOW_MS),
             (&mut self.minutes, MINUTE_MS, BURST_WINDOW_MS),
@@ -205,7 +209,7 @@ mod tests {
         let large = 1 << 40;
         let rows: Vec<_> = (0..3_000).map(|age| [age, large, large, large]).collect();
         let sender = sender_with(&rows);
-        assert!(sender.encoded_len() < crate::reputation::store::COUNTS_BYTES_MAX);
+        assert!(sender.encoded_len() < crate::store::COUNTS_BYTES_MAX);
         assert!(sender.excess(NOW_MS).is_some());
         assert_eq!(sender.excess(NOW_MS + WINDOW_MS), None);
     }

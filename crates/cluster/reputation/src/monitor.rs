@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use config::CatalogReceiver;
 use events::{Event, EventFilter, EventId};
 use futures::stream::{self, BoxStream, StreamExt};
 use resource::Catalog;
@@ -15,13 +14,17 @@ use resource::document::ReputationBody;
 use resource::reputation::{REPUTATION_SHARD, Sender};
 use rpc::client::{HISTORY_WAIT_MAX, TopologyView};
 use rpc::{CallError, ClientConfig, QueueClient};
+use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, sleep};
 use util::LogLimiter;
 
-use super::counts::{Counts, SenderCounts, WINDOW_MS};
-use super::store::{self, Hold, queue_time_ms};
-use super::tally::{COUNTED_KINDS, Tally};
 use crate::account_events::{AccountEventReader, Principal};
+use crate::counts::{Counts, SenderCounts, WINDOW_MS};
+use crate::store::{self, Hold, queue_time_ms};
+use crate::tally::{COUNTED_KINDS, Tally};
+
+/// The current catalog. `None` until the first config arrives.
+type CatalogReceiver = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// How often the rates are compared with the thresholds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,7 +68,7 @@ async fn run_while_leading(queue: &QueueClient, own_address: &str, config: &Cata
         let mut monitor = Monitor {
             queue: queue.clone(),
             config: config.clone(),
-            reader: Arc::new(AccountEventReader::without_warnings(queue.history())),
+            reader: Arc::new(AccountEventReader::new(queue.history(), |_| {})),
             tally: Tally::default(),
             gauges: SenderGauges::default(),
         };

@@ -14,12 +14,12 @@ use resource::reputation::{COUNTS_RECORD_PREFIX, HOLD_RECORD_PREFIX, REPUTATION_
 use rpc::client::{RECORD_KEY_MAX, RECORD_WRITE_BYTES_MAX, RecordWriteOutcome};
 use rpc::{CallError, QueueClient};
 
-use super::counts::{SenderCounts, WINDOW_MS};
+use crate::counts::{SenderCounts, WINDOW_MS};
 
 const FENCE_KEY: &str = "reputation-fence";
 const CURSOR_PREFIX: &str = "reputation-cursor/";
 /// Upper bound for the size of encoded counts, in bytes. A test checks it.
-pub const COUNTS_BYTES_MAX: usize = 1_200;
+pub(crate) const COUNTS_BYTES_MAX: usize = 1_200;
 /// Number of records that always fit in one write, along with the fence.
 const RECORDS_PER_WRITE_MAX: usize =
     RECORD_WRITE_BYTES_MAX / (RECORD_KEY_MAX + COUNTS_BYTES_MAX) - 1;
@@ -38,7 +38,9 @@ pub struct Hold {
 /// Everything that is stored about one sender.
 #[derive(Default)]
 pub struct SenderStatus {
+    /// The recent counts.
     pub counts: SenderCounts,
+    /// The hold in effect, if any.
     pub hold: Option<Hold>,
 }
 
@@ -79,7 +81,7 @@ pub async fn load_senders(
 }
 
 /// Returns, by shard, the last event that the stored counts include.
-pub async fn load_cursors(queue: &QueueClient) -> Result<BTreeMap<u32, EventId>, CallError> {
+pub(crate) async fn load_cursors(queue: &QueueClient) -> Result<BTreeMap<u32, EventId>, CallError> {
     let records = list(queue, CURSOR_PREFIX.into()).await?.into_iter();
     let cursors = records.filter_map(|record| v1::EventId::decode(record.value).ok());
     Ok(cursors
@@ -89,7 +91,7 @@ pub async fn load_cursors(queue: &QueueClient) -> Result<BTreeMap<u32, EventId>,
 }
 
 /// Returns the fence's revision, or 0 if nothing was written yet.
-pub async fn load_fence(queue: &QueueClient) -> Result<u64, CallError> {
+pub(crate) async fn load_fence(queue: &QueueClient) -> Result<u64, CallError> {
     let records = queue.records_client();
     let mut found = records
         .get(REPUTATION_SHARD, vec![FENCE_KEY.into()])
@@ -106,25 +108,25 @@ fn put(key: String, value: &impl Message) -> RecordWrite {
     }
 }
 
-pub fn put_counts(sender: &Sender, counts: &SenderCounts, now_ms: u64) -> RecordWrite {
+pub(crate) fn put_counts(sender: &Sender, counts: &SenderCounts, now_ms: u64) -> RecordWrite {
     RecordWrite {
         expires_ms: now_ms + WINDOW_MS,
         ..put(sender.record_key(COUNTS_RECORD_PREFIX), counts)
     }
 }
 
-pub fn put_hold(sender: &Sender, hold: &Hold) -> RecordWrite {
+pub(crate) fn put_hold(sender: &Sender, hold: &Hold) -> RecordWrite {
     put(sender.record_key(HOLD_RECORD_PREFIX), hold)
 }
 
-pub fn put_cursor(cursor: EventId) -> RecordWrite {
+pub(crate) fn put_cursor(cursor: EventId) -> RecordWrite {
     let key = format!("{CURSOR_PREFIX}{}", cursor.shard);
     put(key, &v1::EventId::from(cursor))
 }
 
 /// Applies the writes in order, as long as the fence has the revision `fence`. Returns its new
 /// revision, or `None` if someone else has written.
-pub async fn write_fenced(
+pub(crate) async fn write_fenced(
     queue: &QueueClient,
     mut fence: u64,
     writes: &[RecordWrite],

@@ -26,6 +26,7 @@ const CACHED_ITEMS_MAX: usize = 250_000;
 pub struct Principal(Arc<str>);
 
 impl Principal {
+    /// Returns the principal as the event records it.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -51,24 +52,19 @@ pub struct AccountEventReader {
     /// Principals by queue ID and item number. `None` means that the `accepted` event is not in the
     /// history.
     cache: Mutex<HashMap<(Ulid, u32), Option<Principal>>>,
+    warn: fn(Ulid),
     has_warned: AtomicBool,
 }
 
 impl AccountEventReader {
-    /// A reader with an empty cache.
-    pub fn new(history: HistoryClient) -> Self {
+    /// A reader with an empty cache. It calls `warn` with the first message whose `accepted` event
+    /// is not in the history.
+    pub fn new(history: HistoryClient, warn: fn(Ulid)) -> Self {
         Self {
             history,
             cache: Mutex::default(),
+            warn,
             has_warned: AtomicBool::new(false),
-        }
-    }
-
-    /// A reader for a node, which must not write to standard error.
-    pub fn without_warnings(history: HistoryClient) -> Self {
-        Self {
-            has_warned: AtomicBool::new(true),
-            ..Self::new(history)
         }
     }
 
@@ -133,11 +129,7 @@ impl AccountEventReader {
         }
         let principal = self.cache.lock().entry(key).or_default().clone();
         if principal.is_none() && !self.has_warned.swap(true, Ordering::Relaxed) {
-            eprintln!(
-                "postroad: warning: some events cannot be attributed to an account because the \
-                 history has no `accepted` event for their message (for example, message {})",
-                event.message
-            );
+            (self.warn)(event.message);
         }
         Ok(principal.unwrap_or_default())
     }
