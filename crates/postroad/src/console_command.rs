@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use admin_client::gateway;
 use rpc::QueueClient;
 use settings::{OptionalListenAddress, WebListen};
 use terminal::Failure;
 use tokio::net::TcpListener;
 use web::{AccessGuard, LoginSecrets, SiteLayout};
 
-use crate::admin::{self, kubectl};
 use crate::console::{self, ConsoleState};
 use crate::shutdown::ShutdownSignals;
 
@@ -28,8 +28,8 @@ pub async fn run(settings: settings::Console) -> Result<(), Failure> {
         )));
     }
     let console = ConsoleState {
-        client: admin::connect(&settings.connection)?,
-        site: console_site_layout(kubectl::as_tenant_flag().unwrap_or_else(|| "console".into())),
+        client: admin_client::connect(&settings.connection)?,
+        site: console_site_layout(gateway::as_tenant_flag().unwrap_or_else(|| "console".into())),
         files: settings.files,
         resolver: None,
     };

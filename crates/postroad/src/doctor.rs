@@ -2,8 +2,8 @@
 //! `doctor` crate.
 
 mod display;
+mod flags;
 mod message;
-pub mod target;
 
 use ::doctor::{Doctor, Verdict};
 use dns::Resolver;
@@ -11,7 +11,7 @@ use settings::Output;
 use terminal::Failure;
 use terminal::out::print_json;
 
-pub use settings::Doctor as Args;
+use settings::Doctor as Args;
 
 /// Runs the checks and prints the findings.
 ///
@@ -22,7 +22,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     if let Some(path) = &args.message {
         return message::run(path, &args).await;
     }
-    let (subject, declared_servers) = target::check_target_from_args(&args)?;
+    let (subject, declared_servers) = flags::check_target_from_args(&args)?;
     let servers = if args.resolver.is_empty() {
         &declared_servers
     } else {

@@ -17,6 +17,7 @@ const CRATE_LAYERS: &[&[&str]] = &[
     &["crates/accept", "crates/queue", "crates/deliver"],
     &["crates/tools"],
     &["crates/process"],
+    &["crates/admin"],
     &["crates/postroad", "operator"],
 ];
 

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use admin_client::connect;
+use admin_client::documents::{describe_rejection, node_label};
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, RejectedDocument};
 use resource::{Document, DocumentAudience, FeatureLevelRequirement};
 use rpc::QueueClient;
@@ -12,7 +14,7 @@ use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 
-use super::{connect, prune, removal, seal_secrets};
+use super::{prune, removal, seal_secrets};
 
 /// Interval between polls for the nodes' acknowledgements of a config revision.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -187,15 +189,6 @@ fn is_local_directory_rejection(rejected: &RejectedDocument) -> bool {
     rejected.key.starts_with('/')
 }
 
-/// Formats one line with the node's name, the config document it rejected, and the reason.
-pub(super) fn describe_rejection(node: &ConfigNode, rejected: &RejectedDocument) -> String {
-    let (key, text) = (
-        sanitize_for_terminal(&rejected.key),
-        sanitize_for_terminal(&rejected.text),
-    );
-    format!("{} rejected {key}: {text}", node_label(node))
-}
-
 /// Warns about nodes that read their own directory and ignore the config stored in the queue.
 pub(super) fn warn_about_local_config(view: &ConfigView) {
     for node in view.nodes.iter().filter(|node| !node.files.is_empty()) {
@@ -205,10 +198,6 @@ pub(super) fn warn_about_local_config(view: &ConfigView) {
             sanitize_for_terminal(&node.files)
         );
     }
-}
-
-fn node_label(node: &ConfigNode) -> String {
-    format!("{} node {}", node.role, sanitize_for_terminal(&node.name))
 }
 
 pub(super) fn put_error_to_failure(error: PutError) -> Failure {

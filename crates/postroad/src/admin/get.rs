@@ -3,12 +3,12 @@
 mod summary;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use admin_client::connect;
+use admin_client::documents::read_document_bodies;
 use bytes::Bytes;
 use proto::v1::{ConfigAudience, ConfigListed};
 use resource::{domain_of_table_part, find_kind_by_name};
-use rpc::QueueClient;
 use rpc::client::ConfigView;
 use serde_json::{Value, json};
 use settings::{Get, Output};
@@ -17,7 +17,6 @@ use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 
 use super::config::{short_hash, warn_about_local_config};
-use super::connect;
 
 /// The kinds of config documents that the queue stores.
 const DOCUMENT_KINDS: [&str; 9] = [
@@ -37,9 +36,6 @@ const CREDENTIAL_KIND: &str = "Credential";
 /// The config document kind for CA certificates trusted for next hops. The document is derived from
 /// a Secret, not from a resource of this name.
 const CA_BUNDLE_KIND: &str = "CaBundle";
-/// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
-/// the config has no leader.
-const CONFIG_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Resolves a user-supplied kind name to its canonical document kind.
 fn resolve_kind(text: &str) -> Result<&'static str, Failure> {
@@ -135,23 +131,6 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// The bodies of the documents that the caller may read, by key.
-pub async fn read_document_bodies(
-    client: &QueueClient,
-) -> Result<BTreeMap<String, Bytes>, Failure> {
-    let mut stream = client.config_client().watch();
-    let update = tokio::time::timeout(CONFIG_READ_TIMEOUT, stream.next()).await;
-    let update = update.map_err(|_| {
-        Failure::Unreachable(
-            "timed out reading the configuration from the queue; run `postroad status` to check \
-             the queue nodes"
-                .into(),
-        )
-    })?;
-    let documents = update.upserts.into_iter();
-    Ok(documents.map(|one| (one.key, one.body)).collect())
 }
 
 /// Explains an empty listing: either nodes read their own directories, or nothing is configured.

@@ -14,7 +14,7 @@ use terminal::Failure;
 /// # Errors
 /// Exit code 1 if there are none.
 pub fn load_sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
-    let default_dir = || data_dir::seal_dir(super::data_dir(&settings.connection));
+    let default_dir = || data_dir::seal_dir(admin_client::selected_data_dir(&settings.connection));
     let dir = settings.seal.clone().unwrap_or_else(default_dir);
     let keys = read_sealing_keys(&dir)?;
     match keys.newest() {

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
+use admin_client::connect;
 use proto::v1::{AddNodeRequest, MemberGroup, MemberNode, MembersResponse};
 use serde_json::{Value, json};
 use settings::{MembersCommand, Output};
 use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::{format_time_span, sanitize_for_terminal, table};
-
-use super::connect;
 
 /// Interval between polls while a node is being removed.
 const NODE_REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);

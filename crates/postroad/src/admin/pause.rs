@@ -1,18 +1,18 @@
 //! `postroad pause` and `postroad resume`.
 
+use admin_client::connect;
+use admin_client::pauses::{pause_from_selector, pause_key, request_pause};
+use events::text::{format_future_time, non_empty_or};
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
-use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::Output;
-use settings::pacing::{Pause, Resume, Selector};
+use settings::pacing::{Pause, Resume};
 use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table_with_optional_column};
 use util::clock::unix_ms;
 
-use super::history::text::{format_future_time, non_empty_or};
 use super::names::{self, MailSelection};
-use super::{admin_user_name, connect};
 
 const PAUSED_MAIL_EXPIRY_NOTE: &str = "New mail is still accepted during a pause, and paused mail still expires (spec.retry.giveUpAfterHours in the RelayCluster).\n";
 
@@ -80,44 +80,6 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
         Output::Table => print!("{}", describe_resume(&pause, &answer, unix_ms())),
     }
     Ok(())
-}
-
-/// Builds the pause for a selector. Returns `None` if the selector is empty.
-pub fn pause_from_selector(selector: &Selector) -> Option<ManualPause> {
-    let source = selector.source.map(|ip| ip.to_canonical().to_string());
-    let pause = ManualPause {
-        provider: selector.provider.clone().unwrap_or_default(),
-        tenant: selector.tenant.clone().unwrap_or_default(),
-        class: selector.class.clone().unwrap_or_default(),
-        source_address: source.unwrap_or_default(),
-        actor: admin_user_name(),
-        ..ManualPause::default()
-    };
-    (pause_key(&pause) != [""; 4]).then_some(pause)
-}
-
-/// Returns the fields that identify a pause.
-fn pause_key(pause: &ManualPause) -> [&str; 4] {
-    [
-        &pause.provider,
-        &pause.tenant,
-        &pause.class,
-        &pause.source_address,
-    ]
-    .map(String::as_str)
-}
-
-/// Sends the request and converts a rejection into an error.
-pub async fn request_pause(
-    client: &QueueClient,
-    request: PauseRequest,
-) -> Result<PauseResponse, Failure> {
-    let answer = client.manage_delivery_pauses(request).await?;
-    if answer.refusal.is_empty() {
-        Ok(answer)
-    } else {
-        Err(Failure::Failed(sanitize_for_terminal(&answer.refusal)))
-    }
 }
 
 /// Describes the paused mail, like `mail to gmail of tenant shop in class bulk`.
@@ -210,6 +172,8 @@ fn to_json(answer: &PauseResponse) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use settings::pacing::Selector;
+
     use super::*;
 
     fn gmail_pause(tenant: &str, until_ms: u64) -> ManualPause {

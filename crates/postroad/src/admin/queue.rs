@@ -2,23 +2,21 @@
 
 use std::collections::HashSet;
 
+use admin_client::actions::item_filter;
+use admin_client::{connect, item};
 use events::OTHER_TENANTS_NOTE;
-use proto::ulid_bytes;
-use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
+use proto::v1::{AdminAction, DestinationSummary, ItemSummary};
 use rpc::QueueClient;
 use serde_json::{Value, json};
-use settings::{Filter, MessageSelector, Output, QueueCommand};
+use settings::{Filter, Output, QueueCommand};
 use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 use util::clock::unix_ms;
 
 use super::names::{self, MailSelection};
-use super::{connect, item};
 
 pub mod action;
-pub mod content;
-pub mod pending_action;
 mod show;
 
 /// Runs a `postroad queue` subcommand.
@@ -133,24 +131,6 @@ async fn has_other_tenants(
         }
     }
     Ok(false)
-}
-
-/// Converts the filter flags into the queue's filter, optionally limited to the message `named`.
-pub fn item_filter(filter: &Filter, named: Option<&MessageSelector>) -> ItemFilter {
-    ItemFilter {
-        message: named
-            .map(|named| ulid_bytes(named.message))
-            .unwrap_or_default(),
-        sender: filter.sender.clone().unwrap_or_default(),
-        recipient: filter.recipient.clone().unwrap_or_default(),
-        destination: filter.destination.clone().unwrap_or_default(),
-        tenant: filter.tenant.clone().unwrap_or_default(),
-        state: filter
-            .state
-            .map(|state| state.name().into())
-            .unwrap_or_default(),
-        ..ItemFilter::default()
-    }
 }
 
 /// Returns up to `limit` matching items and whether there are more. With several message ids,

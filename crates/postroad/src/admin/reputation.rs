@@ -1,8 +1,10 @@
 //! `postroad reputation`: lists senders' bounce and complaint rates, and ends their holds.
 
+use admin_client::actions::action_wording;
+use admin_client::connect;
+use admin_client::senders::{NO_SENDERS_HINT, SenderRow, end_hold, held_items, load_rows};
 use proto::v1::AdminAction;
-use reputation::store::Hold;
-use reputation::{Counts, store};
+use reputation::store;
 use resource::document::ReputationBody;
 use resource::reputation::{Sender, SenderKind};
 use rpc::QueueClient;
@@ -13,77 +15,7 @@ use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 
-use super::connect;
-use super::queue::action::{action_wording, confirm_description};
-use super::suppress::tenant_restriction;
-
-mod release;
-
-pub use release::end_hold;
-use release::held_items;
-
-/// The explanation that the command and the console show if there are no senders to list.
-pub const NO_SENDERS_HINT: &str = "Rates appear when `spec.reputation` of the RelayCluster is set \
-                                   and mail was sent in the last 24 hours.";
-
-/// One sender, as the command and the console show it.
-pub struct SenderRow {
-    pub sender: Sender,
-    /// The counts of the last 24 hours.
-    pub day: Counts,
-    pub thresholds: Option<ReputationBody>,
-    /// A description of the rate that is over its threshold now, if any.
-    pub excess: Option<String>,
-    pub hold: Option<Hold>,
-}
-
-impl SenderRow {
-    /// Returns the sender's state as a label, and its cause. The cause is empty for `ok`.
-    pub fn state(&self) -> (&'static str, &str) {
-        match (&self.hold, &self.excess) {
-            (Some(hold), _) => ("held", &hold.cause),
-            (None, Some(cause)) => ("over threshold", cause),
-            (None, None) => ("ok", ""),
-        }
-    }
-}
-
-/// Returns the senders that the client may see: first those with a problem, then the busiest.
-pub async fn load_rows(
-    queue: &QueueClient,
-    tenant: Option<String>,
-) -> Result<Vec<SenderRow>, Failure> {
-    let tenant = tenant.or_else(|| tenant_restriction(queue));
-    let senders = store::load_senders(queue, tenant.as_deref()).await?;
-    let now_ms = store::queue_time_ms(queue);
-    let rows = senders.into_iter().map(|(sender, status)| SenderRow {
-        sender,
-        day: status.counts.last_day(now_ms),
-        thresholds: status.counts.thresholds,
-        excess: status.counts.excess(now_ms),
-        hold: status.hold,
-    });
-    let mut rows: Vec<SenderRow> = rows.collect();
-    rows.sort_by_key(|row| {
-        std::cmp::Reverse((row.hold.is_some(), row.excess.is_some(), row.day.recipients))
-    });
-    Ok(rows)
-}
-
-/// Describes `spec.reputation` in one line.
-pub fn describe_thresholds(it: &ReputationBody) -> String {
-    let held = match (it.hold_accounts, it.hold_domains) {
-        (false, false) => "no mail is held",
-        (true, false) => "the new mail of an account that is over a threshold is held",
-        (false, true) => "the new mail of a domain that is over a threshold is held",
-        (true, true) => "the new mail of an account or domain that is over a threshold is held",
-    };
-    format!(
-        "the thresholds for a sender with at least {} recipients a day are {}% bounces and {}% \
-         complaints (if at least {} recipients complain); {held}",
-        it.min_recipients, it.max_bounce_percent, it.max_complaint_percent, it.min_complaints
-    )
-}
+use super::queue::action::confirm_description;
 
 /// Returns `spec.reputation` as JSON.
 pub fn thresholds_json(it: &ReputationBody) -> Value {

@@ -107,11 +107,11 @@ impl SpoolReport {
 
 /// Returns the directories that `postroad up` has recorded, or else the one that `sendmail` uses.
 fn find_spools(connection: &Connection) -> Vec<Spool> {
-    if super::kubectl::gateway_queue_client().is_some() {
+    if admin_client::gateway::queue_client().is_some() {
         return Vec::new();
     }
     let is_up = connection.queue.is_empty();
-    let known = is_up.then(|| known::read(super::data_dir(connection)));
+    let known = is_up.then(|| known::read(admin_client::selected_data_dir(connection)));
     if let Some(known) = known.filter(|known| !known.is_empty()) {
         return known;
     }

@@ -2,29 +2,29 @@
 
 use std::collections::HashSet;
 
+use admin_client::connect;
+use admin_client::suppression_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
+use admin_client::suppressions::{
+    author_name, merge_with_progress, normalize_address_arg, put_entries,
+};
+use events::text::non_empty_or;
 use rpc::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
 use settings::Output;
 use settings::suppress::{Add, CauseFlag, Export, Import, List, Remove, SuppressCommand, Target};
 use suppression::{
     DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, file,
-    format_rfc3339, normalize_address, normalize_tenant, sanitize_single_line,
+    format_rfc3339, normalize_tenant, sanitize_single_line,
 };
 use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table, truncate_text};
 use terminal::{Failure, ProgressLine};
 use util::clock::unix_ms;
 
-use super::history::text::non_empty_or;
-use super::suppress_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
-use super::{connect, suppress_file};
+use super::suppress_file;
 
 /// Maximum characters of a note in a table. JSON and CSV have the full text.
 const NOTE_CHARS_MAX: usize = 60;
-
-/// Number of suppression entries imported between updates of the progress line: enough for large
-/// writes to each shard.
-const ENTRIES_PER_PROGRESS_STEP: usize = 20_000;
 
 /// Runs a `postroad suppress` subcommand.
 pub async fn run(command: SuppressCommand) -> Result<(), Failure> {
@@ -137,22 +137,6 @@ async fn add_entries(flags: Add) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds or replaces suppression list entries. Fails without writing if a delivery node is too old
-/// to honor one of them.
-pub async fn put_entries(
-    client: &QueueClient,
-    entries: &[SuppressionEntry],
-) -> Result<(), Failure> {
-    let lists = SuppressionTable::open(client).await?;
-    ClusterConfigStatus::fetch(client)
-        .await
-        .check_entries_can_take_effect(entries)?;
-    for entry in entries {
-        lists.put(entry).await?;
-    }
-    Ok(())
-}
-
 async fn remove(flags: Remove) -> Result<(), Failure> {
     let tenant = selected_tenant(&flags.target)?;
     let addresses = normalize_address_args(&flags.addresses)?;
@@ -258,43 +242,6 @@ async fn import(flags: Import) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes imported entries, and returns how many of them changed the list.
-pub async fn merge_entries(
-    client: &QueueClient,
-    entries: &mut [SuppressionEntry],
-) -> Result<usize, Failure> {
-    merge_with_progress(client, entries, ProgressLine::hidden()).await
-}
-
-async fn merge_with_progress(
-    client: &QueueClient,
-    entries: &mut [SuppressionEntry],
-    mut progress: ProgressLine,
-) -> Result<usize, Failure> {
-    let (actor, now) = (author_name(), unix_ms());
-    for entry in entries.iter_mut() {
-        entry.created_ms.get_or_insert(now);
-        if entry.actor.is_empty() {
-            entry.actor.clone_from(&actor);
-        }
-    }
-    let lists = SuppressionTable::open(client).await?;
-    lists.check_storable(entries)?;
-    ClusterConfigStatus::fetch(client)
-        .await
-        .check_entries_can_take_effect(entries)?;
-    let mut written = 0;
-    for step in entries.chunks(ENTRIES_PER_PROGRESS_STEP) {
-        let merged = lists.merge_entries(step).await;
-        written += merged.inspect_err(|_| {
-            progress.clear();
-            eprintln!("postroad: the import is incomplete; it is safe to run it again")
-        })?;
-        progress.advance(step.len());
-    }
-    Ok(written)
-}
-
 async fn export(flags: Export) -> Result<(), Failure> {
     let tenant = selected_tenant(&flags.target)?;
     let tenant = (!flags.all_tenants).then_some(tenant.as_str());
@@ -315,11 +262,6 @@ async fn open(target: &Target) -> Result<(QueueClient, SuppressionTable), Failur
     Ok((client, lists))
 }
 
-/// The tenant that the queue limits this client to.
-pub fn tenant_restriction(client: &QueueClient) -> Option<String> {
-    super::kubectl::as_tenant_flag().or_else(|| client.certificate_tenant())
-}
-
 fn selected_tenant(target: &Target) -> Result<String, Failure> {
     // Ignore an unreadable certificate here. The error is reported when the command connects.
     let of_certificate = || {
@@ -331,7 +273,7 @@ fn selected_tenant(target: &Target) -> Result<String, Failure> {
     let name = target
         .tenant
         .clone()
-        .or_else(super::kubectl::as_tenant_flag);
+        .or_else(admin_client::gateway::as_tenant_flag);
     let name = name.or_else(of_certificate);
     normalize_tenant(name.as_deref().unwrap_or("default"))
         .map_err(|error| Failure::Usage(error.to_string()))
@@ -342,21 +284,6 @@ fn normalize_address_args(addresses: &[String]) -> Result<Vec<String>, Failure> 
         .iter()
         .map(|text| normalize_address_arg(text))
         .collect()
-}
-
-/// Normalizes an address. Rejects `@DOMAIN`, which a script would also pass if its local part were
-/// accidentally empty.
-pub fn normalize_address_arg(text: &str) -> Result<String, Failure> {
-    normalize_address(text).map_err(|error| {
-        Failure::Usage(format!(
-            "{error}; specify an email address, or '*@DOMAIN' for every address in a domain"
-        ))
-    })
-}
-
-/// Returns the user name recorded as an entry's author.
-pub fn author_name() -> String {
-    sanitize_single_line(&super::admin_user_name())
 }
 
 fn cause_from_flag(flag: CauseFlag) -> SuppressionCause {

@@ -1,11 +1,10 @@
 //! `postroad upgrade`: controls the switch to a new storage format, and so whether a rollback is
 //! possible.
 
+use admin_client::connect;
 use proto::v1;
 use settings::UpgradeAction;
 use terminal::Failure;
-
-use super::connect;
 
 /// Performs the upgrade action, if any, and prints the status.
 pub async fn run(settings: settings::Upgrade) -> Result<(), Failure> {

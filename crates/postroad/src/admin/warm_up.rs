@@ -1,5 +1,7 @@
 //! `postroad warm-up`: shows the progress of new source addresses at each provider.
 
+use admin_client::connect;
+use events::text::format_future_time;
 use proto::v1::{WarmUpHold, WarmUpStatus, WhyRequest};
 use serde_json::{Value, json};
 use settings::Output;
@@ -8,9 +10,6 @@ use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 use util::clock::unix_ms;
-
-use super::connect;
-use super::history::text::format_future_time;
 
 /// Runs `postroad warm-up`.
 ///

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use admin_client::actions::{action_wording, count_completed_actions, item_filter};
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::Uri;
@@ -21,8 +22,6 @@ use super::ConsoleState;
 use super::flags::FormFlags;
 use super::items;
 use super::page::{self, capitalized, pluralize};
-use crate::admin::queue::action::action_wording;
-use crate::admin::queue::{item_filter, pending_action};
 
 pub(super) const QUEUE_ACTIONS: [AdminAction; 4] = [
     AdminAction::Retry,
@@ -184,15 +183,12 @@ async fn apply_action_form(console: &ConsoleState, params: &FormParams) -> Resul
     );
     let (admin, actor) = (
         console.client.admin_client(),
-        crate::admin::admin_user_name(),
+        admin_client::admin_user_name(),
     );
     let reason = params.get("reason").unwrap_or_default();
     let answer = page::with_change_timeout(admin.apply_action(action, ids, &actor, reason)).await?;
     let returned = page::with_read_timeout(async {
-        Ok::<u32, Failure>(
-            pending_action::count_completed_actions(&admin, action, &[], &answer.marked_items)
-                .await,
-        )
+        Ok::<u32, Failure>(count_completed_actions(&admin, action, &[], &answer.marked_items).await)
     });
     let returned = returned.await.unwrap_or(0);
     let path = match params.get("message").map(str::parse::<proto::Ulid>) {

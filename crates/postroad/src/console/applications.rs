@@ -2,6 +2,7 @@
 
 mod webhooks;
 
+use admin_client::tenant_restriction;
 use axum::Router;
 use axum::extract::State;
 use axum::http::Uri;
@@ -17,7 +18,6 @@ use super::domains::files_flag;
 use super::domains::resources::DeclaredResources;
 use super::page::{error_notice, page_response, with_read_timeout};
 use super::reports::paging::paginate_rows;
-use crate::admin::suppress::tenant_restriction;
 
 pub(super) fn routes() -> Router<ConsoleState> {
     Router::new()

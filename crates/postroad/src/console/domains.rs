@@ -5,6 +5,8 @@ pub(super) mod resources;
 use std::path::Path;
 
 use ::doctor::{CheckTarget, DkimSelector, Doctor, Finding, Record, Verdict};
+use admin_client::dns_check::{fill_from_catalog, load_from_directory};
+use admin_client::tenant_restriction;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -19,8 +21,6 @@ use web::{FormParams, Page, StatusTone};
 use super::ConsoleState;
 use super::page::{error_notice, page_response, render_cli_text, shell_quote};
 use super::reports::paging::paginate_rows;
-use crate::admin::suppress::tenant_restriction;
-use crate::doctor::target::{fill_from_catalog, load_from_directory};
 use resources::{DeclaredResources, admin_resource_dir, run_blocking};
 
 pub(super) fn routes() -> Router<ConsoleState> {

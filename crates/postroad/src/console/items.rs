@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use admin_client::item;
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use proto::ulid_bytes;
@@ -11,7 +12,6 @@ use settings::MessageSelector;
 use terminal::table::truncate_text;
 
 use super::page::status_badge;
-use crate::admin::item;
 
 /// Maximum items that a queue node returns per call.
 const CALL_ITEMS_MAX: usize = 1_000;

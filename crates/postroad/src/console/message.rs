@@ -1,8 +1,11 @@
 //! The page of one message: its timeline, and actions for its queued items.
 
+use admin_client::history::connection_details;
+use admin_client::item;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
+use events::text::{format_event_detail, non_empty_or};
 use events::{Event, EventDetail, EventFilter, Timeline};
 use futures::future::join;
 use maud::{Markup, html};
@@ -17,9 +20,6 @@ use web::{FormParams, Page, StatusTone};
 
 use super::page::{self, capitalized, status_badge};
 use super::{ConsoleState, actions, items, source};
-use crate::admin::history::text::{format_event_detail, non_empty_or};
-use crate::admin::history::timeline::connection_details;
-use crate::admin::item;
 
 /// Maximum recipients whose timelines are shown. A search by address finds the others.
 const RECIPIENTS_SHOWN_MAX: usize = 100;

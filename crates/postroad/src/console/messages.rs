@@ -3,10 +3,11 @@
 use std::cmp::Reverse;
 use std::time::Instant;
 
+use admin_client::history::{event_filter_from_flags, parse_queue_id};
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
-use events::{Event, EventFilter, EventKind};
+use events::{Event, EventFilter, EventKind, text};
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use rpc::client::HISTORY_EVENTS_MAX;
@@ -20,7 +21,6 @@ use super::flags::FormFlags;
 use super::items::REASON_CHARS_MAX;
 use super::page::{self, capitalized, status_badge, text_field};
 use super::{ConsoleState, refresh};
-use crate::admin::history::{self, text};
 
 const SEARCH_FORM_FIELDS: [&str; 8] = [
     "q", "result", "domain", "tenant", "class", "tag", "since", "until",
@@ -62,7 +62,7 @@ struct EventPage {
 pub(super) async fn show_event_search(State(console): State<ConsoleState>, uri: Uri) -> Response {
     let params = FormParams::from_uri(&uri);
     let query = params.get("q").map(events::trim_angle_brackets);
-    if let Some(message) = query.and_then(history::trace::parse_queue_id) {
+    if let Some(message) = query.and_then(parse_queue_id) {
         return Redirect::to(&format!("/messages/{message}")).into_response();
     }
     let flags = FormFlags::from_params(
@@ -170,7 +170,7 @@ async fn search_events(
     let mut base = EventFilter {
         kinds: log.result,
         classes: log.class,
-        ..history::event_filter_from_flags(log.search)?
+        ..event_filter_from_flags(log.search)?
     };
     let cursor = params
         .get("before")

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_client::health::{QueueHealth, fetch_queue_health};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use events::text::format_time;
 use events::{EventCounts, EventKind, ReportDimension, ReportQuery, ReportTable};
 use futures::future::join5;
 use maud::{Markup, html};
@@ -19,8 +21,6 @@ use web::{BarGroup, Page, Series, StatusTone};
 use super::page::{self, capitalized, pluralize};
 use super::refresh::{self, CachedQueryResult};
 use super::{ConsoleState, items, pauses, queue};
-use crate::admin::history::text::format_time;
-use crate::admin::status::{self, QueueHealth};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Number of hours shown in the overview chart, one bar group each. The last is the current hour.
@@ -89,7 +89,7 @@ pub(super) async fn show_overview(
                 .report_with_event_kinds
                 .get(may_reuse, history.aggregate_events(&query)),
         ),
-        page::with_read_timeout(status::fetch_queue_health(client, NODE_STATUS_TIMEOUT)),
+        page::with_read_timeout(fetch_queue_health(client, NODE_STATUS_TIMEOUT)),
         pauses::fetch_pauses(&console),
     )
     .await;

@@ -1,8 +1,10 @@
 //! The Queue page's list of manual delivery pauses, and the forms to pause and resume.
 
+use admin_client::pauses::{pause_from_selector, request_pause};
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
+use events::text::non_empty_or;
 use maud::{Markup, html};
 use proto::v1::{ManualPause, PauseRequest};
 use settings::pacing::Pause;
@@ -12,8 +14,6 @@ use web::{FormParams, Page, StatusTone};
 use super::ConsoleState;
 use super::flags::FormFlags;
 use super::page::{self, text_field};
-use crate::admin::history::text::non_empty_or;
-use crate::admin::pause::{pause_from_selector, request_pause};
 
 pub(super) async fn fetch_pauses(console: &ConsoleState) -> Result<Vec<ManualPause>, Failure> {
     let answer =

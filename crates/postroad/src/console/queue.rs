@@ -4,9 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin_client::actions::{action_wording, item_filter};
+use admin_client::delay::{DelayCause, query_delay_cause};
+use admin_client::item;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
+use events::text::non_empty_or;
 use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
 use proto::v1::{DestinationSummary, ItemSummary};
@@ -22,11 +26,6 @@ use super::flags::FormFlags;
 use super::items::{self, ItemPage, REASON_CHARS_MAX};
 use super::page::{self, capitalized, text_field};
 use super::{ConsoleState, pauses};
-use crate::admin::history::text::non_empty_or;
-use crate::admin::item;
-use crate::admin::queue::action::action_wording;
-use crate::admin::queue::item_filter;
-use crate::admin::why::{self, DelayCause};
 
 const ITEMS_PER_PAGE: usize = 50;
 /// How long the Queue page searches for items that match a filter before it offers a link to
@@ -229,12 +228,8 @@ async fn fetch_destination_row(
         .find(|item| item.destination == one.destination);
     // Ignore a failure: tenants may not query the delivery nodes, and the row then shows the oldest
     // item's own reason.
-    let cause = page::with_read_timeout(why::query_delay_cause(
-        &console.client,
-        &one.destination,
-        oldest,
-    ))
-    .await;
+    let cause =
+        page::with_read_timeout(query_delay_cause(&console.client, &one.destination, oldest)).await;
     render_destination_row(one, oldest, cause.ok(), unix_ms())
 }
 

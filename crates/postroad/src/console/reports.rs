@@ -2,6 +2,11 @@
 
 pub(super) mod paging;
 
+use admin_client::history::time_range_unix_ms;
+use admin_client::report::{
+    bounce_reasons_by_frequency, format_latency_percentile, missing_data_notes, sort_by_time,
+    to_csv,
+};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
@@ -16,7 +21,6 @@ use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
 use super::page::{page_response, shell_quote, with_read_timeout};
-use crate::admin::history::{report, time_range_unix_ms};
 
 /// Maximum rows requested per report: enough for 40 days by hour.
 const REPORT_ROWS_MAX: usize = 1_000;
@@ -62,9 +66,8 @@ async fn show_report(State(console): State<ConsoleState>, uri: Uri) -> Response 
 
 async fn download_csv(State(console): State<ConsoleState>, uri: Uri) -> Response {
     let result = fetch_report(&console, &FormParams::from_uri(&uri)).await;
-    let csv = result.and_then(|(query, table)| {
-        report::to_csv(&query.group_by, &table).map_err(Failure::failed)
-    });
+    let csv =
+        result.and_then(|(query, table)| to_csv(&query.group_by, &table).map_err(Failure::failed));
     let headers = [
         (header::CONTENT_TYPE, "text/csv; charset=utf-8"),
         (
@@ -84,7 +87,7 @@ async fn fetch_report(
 ) -> Result<(ReportQuery, ReportTable), Failure> {
     let query = parse_query(params)?;
     let mut table = with_read_timeout(console.client.history().aggregate_events(&query)).await?;
-    report::sort_by_time(&query.group_by, &mut table);
+    sort_by_time(&query.group_by, &mut table);
     Ok((query, table))
 }
 
@@ -248,7 +251,7 @@ fn format_bounce_rate(counts: &EventCounts) -> String {
 
 fn render_report(params: &FormParams, query: &ReportQuery, table: &ReportTable) -> Markup {
     let (all, total) = (EventSelection::from_report(query, table), &table.total);
-    let notes = report::missing_data_notes(query, table);
+    let notes = missing_data_notes(query, table);
     html! {
         @for note in notes.lines() { (web::notice(StatusTone::Warn, html! { (note) })) }
         @if total.total_events() == 0 {
@@ -261,7 +264,7 @@ fn render_report(params: &FormParams, query: &ReportQuery, table: &ReportTable) 
                     (web::stat(name, &web::format_number(count_events_of_kinds(total, kinds)), &all.messages_page_url(kinds)))
                 }
                 (web::stat("Bounce rate", &format_bounce_rate(total), &all.messages_page_url(BOUNCED_KINDS)))
-                (web::stat("Median delay", &report::format_latency_percentile(total, 50.0), &all.messages_page_url(DELIVERED_KINDS)))
+                (web::stat("Median delay", &format_latency_percentile(total, 50.0), &all.messages_page_url(DELIVERED_KINDS)))
             }
             (render_breakdown_table(params, query.group_by[0], table, &all))
             h2 { "Bounce reasons" }
@@ -333,14 +336,14 @@ fn render_report_row(
                 }
             }
             td.num { (format_bounce_rate(counts)) }
-            td.num { (report::format_latency_percentile(counts, 50.0)) }
-            td.num { (report::format_latency_percentile(counts, 95.0)) }
+            td.num { (format_latency_percentile(counts, 50.0)) }
+            td.num { (format_latency_percentile(counts, 95.0)) }
         }
     }
 }
 
 fn render_bounce_reasons(total: &EventCounts, all: &EventSelection) -> Markup {
-    let reasons = report::bounce_reasons_by_frequency(total);
+    let reasons = bounce_reasons_by_frequency(total);
     if reasons.is_empty() {
         return web::empty(
             "No bounces",

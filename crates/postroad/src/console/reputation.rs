@@ -1,5 +1,7 @@
 //! The Reputation page: senders' bounce and complaint rates, and the forms that end a hold.
 
+use admin_client::senders::{NO_SENDERS_HINT, SenderRow, describe_thresholds, end_hold, load_rows};
+use admin_client::tenant_restriction;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -14,10 +16,6 @@ use web::{FormParams, Page, StatusTone};
 
 use super::ConsoleState;
 use super::page::{self, capitalized, render_cli_text};
-use crate::admin::reputation::{
-    NO_SENDERS_HINT, SenderRow, describe_thresholds, end_hold, load_rows,
-};
-use crate::admin::suppress::tenant_restriction;
 
 /// The spam rate in percent that Gmail asks senders to stay below
 /// (<https://support.google.com/mail/answer/81126>).

@@ -1,5 +1,7 @@
 //! The source of a waiting message, as plain text or as a download. It is never rendered.
 
+use admin_client::admin_user_name;
+use admin_client::content::ContentStream;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri, header};
@@ -11,8 +13,6 @@ use settings::MessageSelector;
 use web::{FormParams, Page};
 
 use super::{ConsoleState, page};
-use crate::admin::admin_user_name;
-use crate::admin::queue::content::ContentStream;
 
 pub(super) fn render_source_links(id: &str) -> Markup {
     html! {

@@ -2,6 +2,7 @@
 
 mod change;
 
+use admin_client::tenant_restriction;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -18,7 +19,6 @@ use web::{FormParams, Page, StatusTone};
 use super::ConsoleState;
 use super::page::{page_response, shell_quote, with_read_timeout};
 use super::reports::paging::ROWS_PER_PAGE;
-use crate::admin::suppress::tenant_restriction;
 
 /// Maximum records per shard scanned for one search page. Mail processing waits during the scan.
 const RECORDS_SCANNED_PER_SHARD_MAX: u32 = 2_000;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
+use admin_client::item;
 use message::escape::single_line;
 use proto::v1::{ItemFilter, ItemSummary};
 use settings::Connection;
@@ -11,7 +12,6 @@ use spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 use terminal::Failure;
 
 use super::error::SendmailError;
-use crate::admin::{self, item};
 
 /// Maximum queue items listed, which bounds time and memory. The last line counts all messages.
 const ITEMS_LISTED_MAX: usize = 100_000;
@@ -97,7 +97,7 @@ impl Listing {
     }
 
     async fn add_queue(&mut self, connection: &Connection) -> Result<(), Failure> {
-        let client = admin::connect(connection)?;
+        let client = admin_client::connect(connection)?;
         let (admin, all) = (client.admin_client(), ItemFilter::default());
         let (items, has_more) = admin.list_queue_items(&all, ITEMS_LISTED_MAX).await?;
         let mut messages: BTreeMap<String, ListedMessage> = BTreeMap::new();

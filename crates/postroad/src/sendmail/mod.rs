@@ -207,7 +207,7 @@ async fn flush(spool: Option<&Spool>) -> Result<(), SendmailError> {
             }
             tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
-        if admin::connect(&action.connection).is_err() {
+        if admin_client::connect(&action.connection).is_err() {
             return Ok(());
         }
     }

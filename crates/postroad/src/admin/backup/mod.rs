@@ -24,14 +24,14 @@ struct BackupFolder {
 /// Connects to the queue, but never falls back to a running `postroad dev`, whose suppression lists
 /// do not belong with the keys in `--data`.
 fn connect_without_dev_fallback(flags: &Connection) -> Result<QueueClient, Failure> {
-    if super::data_dir(flags) != flags.data.as_path() {
+    if admin_client::selected_data_dir(flags) != flags.data.as_path() {
         return Err(Failure::Unreachable(format!(
             "data directory {} does not exist, and backup and restore do not fall back to the \
              running `postroad dev` instance; specify the relay's data directory with --data",
             flags.data.display()
         )));
     }
-    super::connect(flags)
+    admin_client::connect(flags)
 }
 
 fn backup_folders(flags: &Directories, data: &Path) -> [BackupFolder; 6] {

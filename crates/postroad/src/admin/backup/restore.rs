@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use admin_client::suppressions::merge_entries;
 use settings::Restore;
 use suppression::file::{self, ImportOptions};
 use terminal::Failure;
@@ -15,7 +16,7 @@ use util::clock::unix_ms;
 
 use super::archive::{self, ArchiveError, ArchiveFiles, SUPPRESSIONS_FILE};
 use super::{backup_folders, cluster_keys, connect_without_dev_fallback};
-use crate::admin::{new_file, suppress};
+use crate::admin::new_file;
 
 /// How long a restore waits for a new cluster to be able to store suppressions.
 const STORAGE_VERSION_WAIT: Duration = Duration::from_secs(10);
@@ -182,7 +183,7 @@ async fn restore_suppressions(flags: &Restore, contents: &ArchiveFiles) -> Resul
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let client = connect_without_dev_fallback(&flags.connection)?;
     wait_for_storage_version(&client).await;
-    let imported = suppress::merge_entries(&client, &mut entries).await?;
+    let imported = merge_entries(&client, &mut entries).await?;
     println!(
         "Restored the suppression lists: {imported} imported, {} already on the list, {} expired",
         entries.len() - imported,

@@ -20,7 +20,6 @@ use super::archive::{
     self, ArchiveFiles, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS_FILE, TOTAL_BYTES_MAX,
 };
 use super::{backup_folders, cluster_keys, connect_without_dev_fallback};
-use crate::admin::suppress;
 
 /// Prefix of the config writer names (owners of config documents) that queue nodes use to store
 /// their own state, such as delivery pauses.
@@ -166,7 +165,7 @@ async fn add_suppressions(
     client: &QueueClient,
     contents: &mut ArchiveFiles,
 ) -> Result<usize, Failure> {
-    if suppress::tenant_restriction(client).is_some() {
+    if admin_client::tenant_restriction(client).is_some() {
         return Err(Failure::usage(
             "a backup includes all tenants and requires an admin certificate",
         ));

@@ -4,6 +4,7 @@
 use config::SECRETS_DIR_NAME;
 use delivery::{DeliveryPreview, QueuedMail, SigningPreview};
 use edge::preview::{AcceptancePreview, Submission};
+use events::text::non_empty_or;
 use message::Domain;
 use message::feedback::SIGNED_RETURN_PATH_PREFIX;
 use message::header::split_fields;
@@ -16,7 +17,6 @@ use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 
 use super::summary::describe_route;
-use crate::admin::history::text::non_empty_or;
 
 /// The outcome for one message. This is also the JSON output.
 #[derive(Debug, Serialize)]

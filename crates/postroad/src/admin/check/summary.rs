@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use admin_client::senders;
 use resource::dkim::dns_record_name;
 use resource::pacing::{PacingConfig, SharedLimits};
 use resource::{
@@ -162,7 +163,7 @@ pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>
         add_line(format!("{rule}; this rule applies before the routes below"));
     }
     if let Some(thresholds) = catalog.reputation() {
-        add_line(reputation::describe_thresholds(thresholds));
+        add_line(senders::describe_thresholds(thresholds));
     }
     for (domain, inbound) in catalog.inbound_domains() {
         let verified = match inbound.verification {

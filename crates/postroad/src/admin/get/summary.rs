@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin_client::senders::describe_thresholds;
 use bytes::Bytes;
 use prost::Message;
 use resource::document::{
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use crate::admin::account;
 use crate::admin::check::rewriting::RewritingSummary;
 use crate::admin::check::{pools, restrictions, sinks};
-use crate::admin::reputation::{describe_thresholds, thresholds_json};
+use crate::admin::reputation::thresholds_json;
 
 /// The summary of a document that holds a secret.
 pub const ENCRYPTED_SUMMARY: &str = "encrypted; only delivery nodes can read it";

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use events::text::format_time;
 use events::{
     Event, EventCounts, EventFilter, EventKind, ReportDimension, ReportQuery, ReportTable,
 };
@@ -12,7 +13,6 @@ use rpc::client::HistoryClient;
 use settings::history::ReportGrouping;
 use terminal::ProgressLine;
 
-use super::text::format_time;
 use super::{CATCH_UP_PAUSE, HOUR_MS};
 
 /// Builds a statistics report that filters or groups by account. `by` replaces `query.by`.

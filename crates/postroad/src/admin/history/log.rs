@@ -4,6 +4,9 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use admin_client::connect;
+use admin_client::history::event_filter_from_flags;
+use events::text::{format_event_detail, format_subject_and_tags, format_time, non_empty_or};
 use events::{Event, EventFilter, EventId, EventKind};
 use futures::future::{select_all, try_join_all};
 use reputation::{AccountEventReader, EVENTS_PER_READ_MAX};
@@ -14,9 +17,7 @@ use settings::history::Log;
 use terminal::table::sanitize_for_terminal;
 use terminal::{Failure, out};
 
-use super::text::{format_event_detail, format_subject_and_tags, format_time, non_empty_or};
 use super::{CATCH_UP_PAUSE, HOUR_MS};
-use crate::admin::connect;
 use crate::admin::names::{self, MailSelection};
 
 /// Number of events shown when neither `--since` nor `--limit` is given: a few screens.
@@ -37,7 +38,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
     let mut filter = EventFilter {
         kinds: settings.result,
         classes: settings.class,
-        ..super::event_filter_from_flags(settings.search)?
+        ..event_filter_from_flags(settings.search)?
     };
     if by_account && !has_start {
         let end_ms = Some(filter.until_ms).filter(|&until_ms| until_ms > 0);

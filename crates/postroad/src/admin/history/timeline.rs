@@ -1,11 +1,11 @@
 //! Formats the timeline of one message for a terminal.
 
-use events::{Event, EventDetail, EventLabels, OTHER_TENANTS_NOTE, Timeline};
+use admin_client::history::connection_details;
+use admin_client::item;
+use events::text::{format_event_detail, format_time, non_empty_or};
+use events::{Event, EventLabels, OTHER_TENANTS_NOTE, Timeline};
 use rpc::client::HISTORY_EVENTS_MAX;
 use terminal::table::{sanitize_for_terminal, table_with_optional_column};
-
-use super::text::{format_duration, format_event_detail, format_time, non_empty_or};
-use crate::admin::item;
 
 const EVENT_TABLE_COLUMNS: [&str; 9] = [
     "TIME", "EVENT", "NODE", "SOURCE", "HOST", "ADDRESS", "TLS", "TOOK", "DETAIL",
@@ -102,28 +102,6 @@ pub fn format_recipients(timeline: &Timeline) -> String {
     text
 }
 
-/// The host, address, TLS and duration of an event's connection. Unknown parts are empty.
-pub fn connection_details(event: &Event) -> (&str, &str, &str, String) {
-    match &event.detail {
-        EventDetail::AcceptanceDetails(it) if !it.is_dsn => (
-            "",
-            &*it.client_address,
-            non_empty_or(&it.tls, "none"),
-            String::new(),
-        ),
-        EventDetail::Attempt(it) if !it.host.is_empty() => {
-            let tls = non_empty_or(&it.tls, if it.code == 0 { "" } else { "none" });
-            (
-                &*it.host,
-                &*it.address,
-                tls,
-                format_duration(it.duration_ms.into()),
-            )
-        }
-        _ => ("", "", "", String::new()),
-    }
-}
-
 fn event_row(event: &Event) -> Vec<String> {
     let (host, address, tls, took) = connection_details(event);
     let (time, detail) = (format_time(event.time_ms), format_event_detail(event));
@@ -145,7 +123,7 @@ fn event_row(event: &Event) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use events::{DeliveryAttempt, EventKind, HistoryGap};
+    use events::{DeliveryAttempt, EventDetail, EventKind, HistoryGap};
     use proto::Ulid;
 
     use super::*;

@@ -1,20 +1,21 @@
 //! `postroad trace`: finds messages and prints their timelines.
 
+use admin_client::connect;
+use admin_client::history::{event_filter_from_flags, parse_queue_id};
+use events::text::format_event_detail;
 use events::{Event, EventFilter, EventKind, Timeline};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::Ulid;
 use rpc::QueueClient;
 use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
+use settings::Output;
 use settings::history::Trace;
-use settings::{MessageSelector, Output};
 use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 
-use super::text::format_event_detail;
 use super::timeline::{format_heading, format_recipients};
-use crate::admin::connect;
 
 /// Events searched for each wanted message: more than one recipient gets in five days of retries.
 const EVENTS_PER_MESSAGE: usize = 200;
@@ -38,7 +39,7 @@ struct SearchResult {
 /// # Errors
 /// Code 1 if no message matches.
 pub async fn run(settings: Trace) -> Result<(), Failure> {
-    let filter = super::event_filter_from_flags(settings.search)?;
+    let filter = event_filter_from_flags(settings.search)?;
     let client = connect(&settings.connection)?;
     let id = settings.id.as_deref().map(events::trim_angle_brackets);
     let named = id.and_then(parse_queue_id);
@@ -113,12 +114,6 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
         )));
     }
     Ok(())
-}
-
-/// Parses a queue ID, with an item number or in the form that a provider's SDK reports.
-pub fn parse_queue_id(text: &str) -> Option<Ulid> {
-    let named = text.parse::<MessageSelector>().ok();
-    named.map_or_else(|| events::parse_reported_id(text), |it| Some(it.message))
 }
 
 async fn search_messages(

@@ -13,11 +13,12 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
+use admin_client::gateway;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use rpc::CallError;
 use rpc::client::GatewayConnection;
-use rpc::{CallError, QueueClient};
 use settings::{Cli, Connection, DEFAULT_DATA_DIR, Kube};
 use terminal::table::sanitize_for_terminal;
 use terminal::{Failure, QUEUE_UNREACHABLE_ADVICE};
@@ -38,18 +39,6 @@ pub const PLUGIN_PROGRAM_NAME: &str = "kubectl-postroad";
 
 /// The kubectl plugin's Kubernetes flags. Set once, before the command starts.
 static KUBE_FLAGS: OnceLock<Kube> = OnceLock::new();
-static GATEWAY_QUEUE_CLIENT: OnceLock<QueueClient> = OnceLock::new();
-
-/// Returns the queue client that connects through the operator's gateway, if this command uses the
-/// gateway.
-pub(super) fn gateway_queue_client() -> Option<QueueClient> {
-    GATEWAY_QUEUE_CLIENT.get().cloned()
-}
-
-/// The tenant that `--as-tenant` names.
-pub fn as_tenant_flag() -> Option<String> {
-    KUBE_FLAGS.get()?.as_tenant.clone()
-}
 
 /// The plugin's flags that kubectl needs to reach the same cluster as the same user.
 pub(super) fn flags() -> Vec<String> {
@@ -118,6 +107,9 @@ impl Plugin {
         command: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
         KUBE_FLAGS.get_or_init(|| self.kube.clone());
+        if let Some(tenant) = &self.kube.as_tenant {
+            gateway::act_as_tenant(tenant);
+        }
         if !self.uses_gateway {
             return command.await;
         }
@@ -148,7 +140,7 @@ impl Plugin {
         }
         let tunnel = Tunnel::open(&cluster, &operator).await?;
         gateway.set_port(tunnel.port);
-        let client = GATEWAY_QUEUE_CLIENT.get_or_init(|| QueueClient::via_gateway(gateway.clone()));
+        let client = gateway::route_through(gateway.clone());
         let work = async {
             // Check first whether the gateway rejects this user. The command would otherwise wait
             // for the queue's topology and report a timeout.

@@ -3,6 +3,8 @@
 
 use std::io::{BufRead, IsTerminal, Write};
 
+use admin_client::actions::{ActionWording, action_wording, count_completed_actions};
+use admin_client::{admin_user_name, connect};
 use events::OTHER_TENANTS_NOTE;
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
 use serde_json::json;
@@ -11,8 +13,7 @@ use terminal::out::print_json;
 use terminal::table::{format_size, sanitize_for_terminal};
 use terminal::{Failure, ProgressLine};
 
-use super::{find_items, has_other_tenants, pending_action};
-use crate::admin::{admin_user_name, connect};
+use super::{find_items, has_other_tenants};
 
 /// Maximum items per action. Larger selections must be split or narrowed.
 const ACT_ITEMS_MAX: usize = 1_000_000;
@@ -22,51 +23,6 @@ const ITEMS_PER_PROGRESS_STEP: usize = 5_000;
 
 /// Maximum destinations named in the confirmation prompt.
 const DESTINATIONS_SHOWN_MAX: usize = 3;
-
-/// The phrases that describe an action and its results.
-pub struct ActionWording {
-    pub verb: &'static str,
-    pub done: &'static str,
-    /// The phrase that describes what happens to items that are currently being delivered.
-    pub in_delivery: &'static str,
-    /// The description of items that the action did not affect.
-    pub unaffected: &'static str,
-}
-
-pub fn action_wording(action: AdminAction) -> ActionWording {
-    let (verb, done, marked, missing) = match action {
-        AdminAction::Hold => (
-            "hold",
-            "held",
-            "they will be held if the current delivery attempt fails",
-            "already held or no longer queued",
-        ),
-        AdminAction::Release => (
-            "release",
-            "released for immediate delivery",
-            "they will be retried immediately if the current delivery attempt fails",
-            "not held or no longer queued",
-        ),
-        AdminAction::Drop => (
-            "drop",
-            "dropped",
-            "they will be dropped if the current delivery attempt fails",
-            "no longer queued",
-        ),
-        AdminAction::Retry | AdminAction::Unspecified => (
-            "retry",
-            "scheduled for immediate delivery",
-            "they will be retried immediately if the current attempt cannot reach any host",
-            "held (they stay on hold) or no longer queued",
-        ),
-    };
-    ActionWording {
-        verb,
-        done,
-        in_delivery: marked,
-        unaffected: missing,
-    }
-}
 
 /// Finds the items, asks for confirmation, applies the action and prints the result.
 ///
@@ -104,8 +60,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
         progress.advance(step.len());
     }
     drop(progress);
-    let done =
-        pending_action::count_completed_actions(&admin, action, &items, &answer.marked_items).await;
+    let done = count_completed_actions(&admin, action, &items, &answer.marked_items).await;
     answer.done += done;
     answer.marked = answer.marked.saturating_sub(done);
     match settings.output {

@@ -1,7 +1,11 @@
 //! `postroad queue show`: everything about one message.
 
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use admin_client::content::ContentStream;
+use admin_client::item::{attempt_count, format_item_number, next_attempt_unix_ms, reason, sender};
+use admin_client::{admin_user_name, connect, item};
 use events::{EventFilter, EventLabels, OTHER_TENANTS_NOTE, SendOptionsJson, Timeline};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
@@ -9,15 +13,11 @@ use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 use settings::Output;
 use terminal::Failure;
-use terminal::out::print_json;
+use terminal::out::{self, print_json};
 use terminal::table::{format_relative_time, format_size, sanitize_for_terminal};
 use util::clock::unix_ms;
 
-use crate::admin::connect;
 use crate::admin::history::timeline::{format_recipients, format_send_options};
-use crate::admin::item::{
-    self, attempt_count, format_item_number, next_attempt_unix_ms, reason, sender,
-};
 
 /// Timeout for the event history query, so that a slow history does not hold up the output.
 const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let message = settings.message.message;
     if settings.content {
-        return super::content::print_content(&client, message).await;
+        return crate::admin::queue::show::print_content(&client, message).await;
     }
     let mut response = client.admin_client().message_details(message).await?;
     let timeline = fetch_timeline(&client, message, &response).await;
@@ -231,4 +231,24 @@ fn message_json(message: Ulid, response: &ShowResponse) -> Value {
     let send_at_ms = response.items.first().map_or(0, |item| item.send_at_ms);
     SendOptionsJson::new(labels.as_deref(), send_at_ms, &response.original_sender).add_to(&mut all);
     all
+}
+
+/// Prints a message: escaped on a terminal, and byte for byte elsewhere.
+async fn print_content(client: &QueueClient, message: Ulid) -> Result<(), Failure> {
+    let Some(reader) = client
+        .open_message_reader(message, admin_user_name())
+        .await?
+    else {
+        return Err(Failure::Failed(format!(
+            "message {message} is not in the queue; content is available only for queued \
+             messages. Run `postroad trace {message}` to see what happened to the message"
+        )));
+    };
+    let mut source = ContentStream::new(reader, io::stdout().is_terminal());
+    while !out::is_stdout_closed()
+        && let Some(chunk) = source.next_chunk().await?
+    {
+        out::write_raw(&chunk);
+    }
+    Ok(())
 }

@@ -1,13 +1,14 @@
 //! Formats a `postroad why` finding as text or JSON.
 
+use admin_client::delay::{
+    DelayFinding, QueueDrainForecast, RateSource, constraint_kind_name, describe_cause,
+};
 use delivery::SOURCES_SETTING_NAME;
+use events::text::{format_future_time, non_empty_or};
 use proto::v1::{Constraint, ConstraintKind, SharedLimit, SourceExplanation};
 use serde_json::{Value, json};
 use suppression::{SuppressionEntry, format_rfc3339};
 use terminal::table::{format_time_span, sanitize_for_terminal};
-
-use super::finding::{DelayFinding, QueueDrainForecast, RateSource};
-use crate::admin::history::text::{format_future_time, non_empty_or};
 
 /// Formats one line per label. Hosts and replies are untrusted, so each value goes through
 /// [`sanitize_for_terminal`].
@@ -104,42 +105,6 @@ fn describe_provider(finding: &DelayFinding) -> String {
         names.to_owned()
     } else {
         format!("{names} (hosts: {})", finding.hosts.join(", "))
-    }
-}
-
-pub fn describe_cause(finding: &DelayFinding) -> String {
-    if let Some(reason) = finding.missing_pool() {
-        return reason.to_owned();
-    }
-    if finding.responding_nodes == 0 {
-        let cause = match finding.unresponsive_nodes {
-            0 => "none is connected to the queue".to_owned(),
-            silent => format!("{silent} connected but not responding"),
-        };
-        return format!(
-            "no delivery node responded ({cause}); check that the delivery nodes are running, can reach the queue and are up to date"
-        );
-    }
-    let Some(binding) = &finding.binding else {
-        return match (&finding.failures, &finding.paused) {
-            (Some(failed), _) => format!(
-                "failed delivery attempts; {} message(s) waiting for a retry after this error: {}",
-                failed.items, failed.last_error
-            ),
-            (None, Some(paused)) => paused.clone(),
-            (None, None) if finding.held > 0 => format!(
-                "a hold on {} message(s); run `postroad queue list --state held` to see the reason",
-                finding.held
-            ),
-            (None, None) => "nothing".into(),
-        };
-    };
-    let format_finding = non_empty_or(&binding.text, constraint_kind_name(binding));
-    let (bound, involved) = (finding.constrained_nodes, finding.involved_nodes);
-    if bound < involved {
-        format!("{format_finding} (on {bound} of {involved} delivery nodes)")
-    } else {
-        format_finding.to_owned()
     }
 }
 
@@ -284,20 +249,6 @@ fn rate_source_name(basis: RateSource) -> &'static str {
         RateSource::Constraint => "allowed",
         RateSource::Measured => "measured",
         RateSource::Declared => "configured",
-    }
-}
-
-fn constraint_kind_name(constraint: &Constraint) -> &'static str {
-    match constraint.kind() {
-        ConstraintKind::Unspecified => "other",
-        ConstraintKind::Paused => "paused",
-        ConstraintKind::ProviderPause => "provider_pause",
-        ConstraintKind::HostsDown => "hosts_down",
-        ConstraintKind::NoAllocator => "no_allocator",
-        ConstraintKind::SlowedDown => "slowed_down",
-        ConstraintKind::Rate => "rate",
-        ConstraintKind::WarmUp => "warm_up",
-        ConstraintKind::Connections => "connections",
     }
 }
 

@@ -5,6 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin_client::delay::{DelayFinding, FailedAttemptSummary, sender_domain, why_request};
+use admin_client::item::{attempt_count, next_attempt_unix_ms};
 use events::EventKind;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::WAITING_FOR_LIMIT;
@@ -14,8 +16,6 @@ use settings::pacing::Why;
 use terminal::Failure;
 
 use super::CONCURRENT_QUERIES_MAX;
-use super::finding::{DelayFinding, FailedAttemptSummary};
-use crate::admin::item::{attempt_count, next_attempt_unix_ms};
 
 /// Maximum queue items read to explain a domain's delays: ten pages.
 pub const ITEMS_READ_MAX: usize = 10_000;
@@ -25,21 +25,6 @@ const QUERIED_SENDERS_MAX: usize = 2 * CONCURRENT_QUERIES_MAX;
 const DEFERRAL_EVENTS_SEARCHED_MAX: usize = 100;
 /// Timeout for the event history query, so that a slow history does not hold up the output.
 const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Builds the request that asks the delivery nodes what delays this item's route.
-pub fn why_request(item: &ItemSummary, class: &str) -> WhyRequest {
-    WhyRequest {
-        destination: item.destination.clone(),
-        tenant: item.tenant.clone(),
-        class: class.to_owned(),
-        sender_domain: sender_domain(item).to_owned(),
-        names: false,
-    }
-}
-
-fn sender_domain(item: &ItemSummary) -> &str {
-    item.return_path.rsplit_once('@').unwrap_or_default().1
-}
 
 /// Up to `limit` unfinished items of the chosen tenant and class, and whether there may be more.
 pub async fn list_unfinished_items(

@@ -1,6 +1,11 @@
 //! Explains what a queue item is waiting for: a manual release, its send or retry time, or its
 //! provider.
 
+use admin_client::delay::DelayFinding;
+use admin_client::item::{
+    self, attempt_count, format_item_number, format_message_id, next_attempt_unix_ms, reason,
+};
+use events::text::{format_future_time, non_empty_or};
 use proto::WAITING_FOR_POOL;
 use proto::v1::{ItemSummary, ShowResponse};
 use serde_json::{Value, json};
@@ -8,11 +13,6 @@ use settings::MessageSelector;
 use terminal::Failure;
 
 use super::display::{self, format_labelled_lines};
-use super::finding::DelayFinding;
-use crate::admin::history::text::{format_future_time, non_empty_or};
-use crate::admin::item::{
-    self, attempt_count, format_item_number, format_message_id, next_attempt_unix_ms, reason,
-};
 
 /// An item's stage of delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,13 +3,14 @@
 //! ```text
 //! domain.rs    queries the state of one domain's mail
 //! overview.rs  lists the domains with the most mail
-//! finding.rs   merges the delivery nodes' responses and forecasts when the queue will be empty
 //! display.rs   formats a finding as text or JSON
 //! items.rs     explains what an item is waiting for
 //! ```
 
+use admin_client::delay::DelayFinding;
+use admin_client::{connect, delay};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
+use proto::v1::{DestinationSummary, ItemSummary};
 use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::pacing::{Why, WhyCommandTarget};
@@ -20,19 +21,16 @@ use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 use util::clock::unix_ms;
 
-use super::connect;
 use super::names::{self, MailSelection};
 use super::spool::{SpoolReport, SpoolSelection};
 
 mod display;
 mod domain;
-mod finding;
 mod items;
 mod overview;
 #[cfg(test)]
 mod tests;
 
-use finding::DelayFinding;
 use items::DeliveryStage;
 
 /// Maximum concurrent requests to the queue. Each may wait up to two seconds for an unresponsive
@@ -56,35 +54,6 @@ pub async fn run(settings: Why) -> Result<(), Failure> {
             destination: name,
         }) => explain_destination(&client, name, Some(address), &settings).await,
     }
-}
-
-/// A destination's provider, and the limit, pause or outage that the delivery nodes report for it.
-pub struct DelayCause {
-    pub provider: String,
-    pub held_by: Option<String>,
-}
-
-/// Asks the delivery nodes what delays mail to `destination`, on the route of `item` or else the
-/// default route. Does not read the queue's items.
-pub async fn query_delay_cause(
-    client: &QueueClient,
-    destination: &str,
-    item: Option<&ItemSummary>,
-) -> Result<DelayCause, Failure> {
-    let request = match item {
-        Some(item) => domain::why_request(item, &item.class),
-        None => WhyRequest {
-            destination: destination.to_owned(),
-            ..WhyRequest::default()
-        },
-    };
-    let answer = client.explain_delay(request.clone()).await?;
-    let finding = DelayFinding::new(&request, &answer, &[]);
-    let is_held = finding.binding.is_some() || finding.responding_nodes == 0;
-    Ok(DelayCause {
-        provider: finding.providers.join(", "),
-        held_by: is_held.then(|| display::describe_cause(&finding)),
-    })
 }
 
 fn selection_from_flags<'a>(settings: &'a Why, destination: Option<&'a str>) -> MailSelection<'a> {
@@ -242,7 +211,7 @@ async fn query_provider_delay(
     if !DeliveryStage::of_item(item, now).depends_on_provider() {
         return Ok(None);
     }
-    let request = domain::why_request(item, &item.class);
+    let request = delay::why_request(item, &item.class);
     let answer = client.explain_delay(request.clone()).await?;
     let mut finding = DelayFinding::new(&request, &answer, queued);
     finding.paused = Some(item.paused.clone()).filter(|it| it.starts_with(proto::WAITING_FOR_POOL));

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use admin_client::delay::{self, DelayFinding};
 use futures::{StreamExt, TryStreamExt, stream};
 use rpc::QueueClient;
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table, truncate_text};
 use util::clock::unix_ms;
 
-use super::finding::DelayFinding;
 use super::{CONCURRENT_QUERIES_MAX, display, domain, selection_from_flags};
 use crate::admin::names;
 use crate::admin::spool::{SpoolReport, SpoolSelection};
@@ -104,7 +104,7 @@ fn finding_table_row(finding: &DelayFinding) -> Vec<String> {
         finding.held.to_string(),
         sanitize_for_terminal(&finding.providers.join(", ")),
         truncate_text(
-            &sanitize_for_terminal(&display::describe_cause(finding)),
+            &sanitize_for_terminal(&delay::describe_cause(finding)),
             CAUSE_CHARS_MAX,
         ),
     ]

@@ -1,5 +1,6 @@
 //! Tests the output of `postroad why DOMAIN` for given delivery node responses.
 
+use admin_client::delay::{DelayFinding, FailedAttemptSummary};
 use proto::v1::ConstraintKind::{
     self, Connections, HostsDown, Paused, ProviderPause, Rate, SlowedDown,
 };
@@ -9,7 +10,6 @@ use proto::v1::{
 use serde_json::Value;
 
 use super::display::{text, to_json};
-use super::finding::{DelayFinding, FailedAttemptSummary};
 
 /// Builds the response of a delivery node that holds mail for gmail, which is limited to 10
 /// messages a second.

@@ -1,5 +1,9 @@
 //! Webhooks: their state, their dead letters, and the actions of `postroad webhook`.
 
+use admin_client::webhooks::{
+    WebhookSummary, fetch_webhook_summaries, list_dead_letters, send_request, send_request_to_all,
+    webhook_shards,
+};
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -12,8 +16,6 @@ use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 use webhook::stored::{Action, DeadLetter, ShardRecords};
 
-use crate::admin::sink::list::{WebhookSummary, fetch_webhook_summaries};
-use crate::admin::sink::{list_dead_letters, send_request, send_request_to_all, webhook_shards};
 use crate::console::ConsoleState;
 use crate::console::page::{
     http_status_for_failure, page_response, shell_quote, with_read_timeout,

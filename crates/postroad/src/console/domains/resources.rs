@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use admin_client::documents::read_document_bodies;
+use admin_client::tenant_restriction;
 use bytes::Bytes;
 use prost::Message;
 use resource::document::{AccountBody, DomainBody};
@@ -12,8 +14,6 @@ use resource::{
 };
 use terminal::Failure;
 
-use crate::admin::get::read_document_bodies;
-use crate::admin::suppress::tenant_restriction;
 use crate::console::{ConsoleState, page};
 
 /// The parts of the config that the pages display.

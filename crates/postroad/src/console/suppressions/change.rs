@@ -1,5 +1,7 @@
 //! Adds, removes and imports suppressions. A failed form is shown again with its input.
 
+use admin_client::suppressions::{author_name, merge_entries, normalize_address_arg, put_entries};
+use admin_client::tenant_restriction;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -15,9 +17,6 @@ use terminal::Failure;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
-use crate::admin::suppress::{
-    author_name, merge_entries, normalize_address_arg, put_entries, tenant_restriction,
-};
 use crate::console::ConsoleState;
 use crate::console::domains::resources::run_blocking;
 use crate::console::page::{http_status_for_failure, page_response};

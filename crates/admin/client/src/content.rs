@@ -1,35 +1,10 @@
-//! `postroad queue show --content`: the header and body of a waiting message.
+//! Reads the header and body of a waiting message.
 
 use std::fmt::Write;
-use std::io::{self, IsTerminal};
 
 use bytes::Bytes;
-use proto::Ulid;
+use rpc::CallError;
 use rpc::client::QueuedMessageReader;
-use rpc::{CallError, QueueClient};
-use terminal::{Failure, out};
-
-use crate::admin::admin_user_name;
-
-/// Prints a message: escaped on a terminal, and byte for byte elsewhere.
-pub(super) async fn print_content(client: &QueueClient, message: Ulid) -> Result<(), Failure> {
-    let Some(reader) = client
-        .open_message_reader(message, admin_user_name())
-        .await?
-    else {
-        return Err(Failure::Failed(format!(
-            "message {message} is not in the queue; content is available only for queued \
-             messages. Run `postroad trace {message}` to see what happened to the message"
-        )));
-    };
-    let mut source = ContentStream::new(reader, io::stdout().is_terminal());
-    while !out::is_stdout_closed()
-        && let Some(chunk) = source.next_chunk().await?
-    {
-        out::write_raw(&chunk);
-    }
-    Ok(())
-}
 
 /// A reader of a queued message's content, either raw or escaped for safe display.
 pub struct ContentStream {
@@ -38,6 +13,7 @@ pub struct ContentStream {
 }
 
 impl ContentStream {
+    /// Reads the message as it is, or `escaped` for display.
     pub fn new(reader: QueuedMessageReader, escaped: bool) -> ContentStream {
         let escaper = escaped.then(Escaper::default);
         ContentStream { reader, escaper }

@@ -1,13 +1,16 @@
-//! Merges the responses of all delivery nodes, and forecasts when the provider's queue will be
-//! empty.
+//! Finds what delays mail: merges the responses of all delivery nodes, and forecasts when the
+//! provider's queue will be empty.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use events::text::non_empty_or;
 use proto::v1::{
     Constraint, ConstraintKind, DestinationSummary, ItemSummary, SharedLimit, SourceExplanation,
     WhyRequest, WhyResponse,
 };
+use rpc::QueueClient;
+use terminal::Failure;
 
 /// Length in seconds of the window over which a node counts `NodeExplanation.accepted`.
 const ACCEPTED_WINDOW_SECONDS: u64 = 10;
@@ -17,12 +20,16 @@ const SECONDS_PER_HOUR: u64 = 3_600;
 /// provider, merged from all delivery nodes.
 #[derive(Clone, Debug, Default)]
 pub struct DelayFinding {
+    /// What the nodes were asked.
     pub request: WhyRequest,
     /// The provider names. Usually one, but pools with different smart hosts report different
     /// names.
     pub providers: Vec<String>,
+    /// The provider's hosts, in order of preference.
     pub hosts: Vec<String>,
+    /// The cluster-wide limits that apply.
     pub limits: Vec<SharedLimit>,
+    /// The most restrictive constraint on any node.
     pub binding: Option<Constraint>,
     /// The source addresses of all nodes, each with its most restrictive constraint on any node.
     pub sources: Vec<SourceExplanation>,
@@ -31,8 +38,11 @@ pub struct DelayFinding {
     pub constrained_nodes: usize,
     /// Number of delivery nodes that hold mail for the provider or report a constraint on it.
     pub involved_nodes: usize,
+    /// Number of delivery nodes that answered.
     pub responding_nodes: usize,
+    /// Number of connected delivery nodes that did not answer.
     pub unresponsive_nodes: u32,
+    /// Open connections to the provider, on all nodes.
     pub connections: u64,
     /// The provider's recent acceptance rate, in messages per hour.
     pub measured_per_hour: u64,
@@ -51,6 +61,7 @@ pub struct DelayFinding {
     pub is_lower_bound: bool,
     /// The senders that this finding covers, if the destination's mail takes several routes.
     pub senders: Vec<String>,
+    /// The destination's items whose last attempt failed, if any.
     pub failures: Option<FailedAttemptSummary>,
     /// Why the queue is not leasing some items, as last reported by the delivery nodes.
     pub paused: Option<String>,
@@ -59,7 +70,9 @@ pub struct DelayFinding {
 /// The waiting items whose last attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedAttemptSummary {
+    /// Their number.
     pub items: u64,
+    /// The most recent error.
     pub last_error: String,
     /// When the next item is due, in Unix milliseconds. `None` if all are currently being
     /// attempted.
@@ -69,6 +82,7 @@ pub struct FailedAttemptSummary {
 /// An estimate of when all queued mail for a mailbox provider will have been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueDrainForecast {
+    /// No mail is waiting.
     Empty,
     /// No delivery node answered.
     NoNode,
@@ -76,14 +90,20 @@ pub enum QueueDrainForecast {
     BlockedIndefinitely,
     /// The last attempt failed for all of the mail.
     Failing,
+    /// No rate is configured or measured.
     NoRate {
+        /// The remaining pause.
         pause_ms: u64,
     },
     /// The queue will be empty in `total_ms`, which includes a pause of `pause_ms`.
     In {
+        /// The time until the queue is empty.
         total_ms: u64,
+        /// The remaining pause.
         pause_ms: u64,
+        /// The assumed rate, in messages per hour.
         per_hour: u64,
+        /// Where the rate comes from.
         basis: RateSource,
     },
 }
@@ -91,8 +111,11 @@ pub enum QueueDrainForecast {
 /// Where the rate of a forecast comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RateSource {
+    /// The rate that the most restrictive constraint allows.
     Constraint,
+    /// The rate at which the provider recently accepted mail.
     Measured,
+    /// The lowest configured limit.
     Declared,
 }
 
@@ -288,5 +311,104 @@ fn extend_unique<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
         if !all.contains(one) {
             all.push(one.clone());
         }
+    }
+}
+
+/// A destination's provider, and the limit, pause or outage that the delivery nodes report for it.
+pub struct DelayCause {
+    /// The provider's names, separated by commas.
+    pub provider: String,
+    /// The limit, pause or outage, if any.
+    pub held_by: Option<String>,
+}
+
+/// Asks the delivery nodes what delays mail to `destination`, on the route of `item` or else the
+/// default route. Does not read the queue's items.
+pub async fn query_delay_cause(
+    client: &QueueClient,
+    destination: &str,
+    item: Option<&ItemSummary>,
+) -> Result<DelayCause, Failure> {
+    let request = match item {
+        Some(item) => why_request(item, &item.class),
+        None => WhyRequest {
+            destination: destination.to_owned(),
+            ..WhyRequest::default()
+        },
+    };
+    let answer = client.explain_delay(request.clone()).await?;
+    let finding = DelayFinding::new(&request, &answer, &[]);
+    let is_held = finding.binding.is_some() || finding.responding_nodes == 0;
+    Ok(DelayCause {
+        provider: finding.providers.join(", "),
+        held_by: is_held.then(|| describe_cause(&finding)),
+    })
+}
+
+/// Builds the request that asks the delivery nodes what delays this item's route.
+pub fn why_request(item: &ItemSummary, class: &str) -> WhyRequest {
+    WhyRequest {
+        destination: item.destination.clone(),
+        tenant: item.tenant.clone(),
+        class: class.to_owned(),
+        sender_domain: sender_domain(item).to_owned(),
+        names: false,
+    }
+}
+
+/// Returns the domain of the return path, which is empty for the null sender.
+pub fn sender_domain(item: &ItemSummary) -> &str {
+    item.return_path.rsplit_once('@').unwrap_or_default().1
+}
+
+/// Says in one line what delays the mail.
+pub fn describe_cause(finding: &DelayFinding) -> String {
+    if let Some(reason) = finding.missing_pool() {
+        return reason.to_owned();
+    }
+    if finding.responding_nodes == 0 {
+        let cause = match finding.unresponsive_nodes {
+            0 => "none is connected to the queue".to_owned(),
+            silent => format!("{silent} connected but not responding"),
+        };
+        return format!(
+            "no delivery node responded ({cause}); check that the delivery nodes are running, can reach the queue and are up to date"
+        );
+    }
+    let Some(binding) = &finding.binding else {
+        return match (&finding.failures, &finding.paused) {
+            (Some(failed), _) => format!(
+                "failed delivery attempts; {} message(s) waiting for a retry after this error: {}",
+                failed.items, failed.last_error
+            ),
+            (None, Some(paused)) => paused.clone(),
+            (None, None) if finding.held > 0 => format!(
+                "a hold on {} message(s); run `postroad queue list --state held` to see the reason",
+                finding.held
+            ),
+            (None, None) => "nothing".into(),
+        };
+    };
+    let format_finding = non_empty_or(&binding.text, constraint_kind_name(binding));
+    let (bound, involved) = (finding.constrained_nodes, finding.involved_nodes);
+    if bound < involved {
+        format!("{format_finding} (on {bound} of {involved} delivery nodes)")
+    } else {
+        format_finding.to_owned()
+    }
+}
+
+/// Returns the name of the constraint's kind, as in JSON output.
+pub fn constraint_kind_name(constraint: &Constraint) -> &'static str {
+    match constraint.kind() {
+        ConstraintKind::Unspecified => "other",
+        ConstraintKind::Paused => "paused",
+        ConstraintKind::ProviderPause => "provider_pause",
+        ConstraintKind::HostsDown => "hosts_down",
+        ConstraintKind::NoAllocator => "no_allocator",
+        ConstraintKind::SlowedDown => "slowed_down",
+        ConstraintKind::Rate => "rate",
+        ConstraintKind::WarmUp => "warm_up",
+        ConstraintKind::Connections => "connections",
     }
 }

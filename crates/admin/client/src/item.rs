@@ -1,4 +1,4 @@
-//! Formats a queue item as a table row or JSON.
+//! Describes a queue item: its single fields, a table row, or JSON.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,7 @@ use terminal::table::{
 use util::clock::unix_ms;
 
 /// Column headings for the queue item table whose rows [`table_row`] builds.
-pub const ITEM_TABLE_COLUMNS: [&str; 10] = [
+const ITEM_TABLE_COLUMNS: [&str; 10] = [
     "MESSAGE", "ITEM", "STATE", "DUE", "AGE", "TRIES", "SIZE", "FROM", "TO", "REASON",
 ];
 
@@ -23,7 +23,7 @@ pub const ITEM_TABLE_COLUMNS: [&str; 10] = [
 const REASON_CHARS_MAX: usize = 120;
 
 /// Returns the item's table row.
-pub fn table_row(item: &ItemSummary, now: u64) -> Vec<String> {
+fn table_row(item: &ItemSummary, now: u64) -> Vec<String> {
     let due = match item.state.as_str() {
         "Waiting" => format_relative_time(next_attempt_unix_ms(item), now),
         _ => "-".into(),

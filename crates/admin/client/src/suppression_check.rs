@@ -24,6 +24,7 @@ const NAMES_SHOWN_MAX: usize = 10;
 pub struct ClusterConfigStatus(Option<ConfigView>);
 
 impl ClusterConfigStatus {
+    /// Asks the leader, and waits briefly for delivery nodes that have not reported yet.
     pub async fn fetch(client: &QueueClient) -> ClusterConfigStatus {
         let mut last = None;
         let ask = async {

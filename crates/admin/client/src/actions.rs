@@ -1,14 +1,17 @@
-//! Tracks the effect of an admin action on items that were leased to a delivery node at the time.
+//! Hold, release, retry and drop: selects queue items, and reports what an action did.
 //!
-//! The queue only records the action as pending on such an item. A hold or drop takes effect when
-//! the node releases the item, which it does immediately unless the SMTP transaction has begun.
+//! The queue only records the action as pending on an item that is leased to a delivery node. A
+//! hold or drop takes effect when the node releases the item, which it does immediately unless the
+//! SMTP transaction has begun.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
-use proto::v1::{AdminAction, ItemRef, ItemSummary, ShowResponse};
+use proto::ulid_bytes;
+use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary, ShowResponse};
 use rpc::client::AdminClient;
+use settings::{Filter, MessageSelector};
 
 /// How long to wait for delivery nodes to release leased items that have a pending hold or drop.
 /// Nodes check four times a second.
@@ -93,6 +96,72 @@ fn action_progress(
         ActionProgress::Done
     } else {
         ActionProgress::Missed
+    }
+}
+
+/// Converts the filter flags into the queue's filter, optionally limited to the message `named`.
+pub fn item_filter(filter: &Filter, named: Option<&MessageSelector>) -> ItemFilter {
+    ItemFilter {
+        message: named
+            .map(|named| ulid_bytes(named.message))
+            .unwrap_or_default(),
+        sender: filter.sender.clone().unwrap_or_default(),
+        recipient: filter.recipient.clone().unwrap_or_default(),
+        destination: filter.destination.clone().unwrap_or_default(),
+        tenant: filter.tenant.clone().unwrap_or_default(),
+        state: filter
+            .state
+            .map(|state| state.name().into())
+            .unwrap_or_default(),
+        ..ItemFilter::default()
+    }
+}
+
+/// The phrases that describe an action and its results.
+pub struct ActionWording {
+    /// The name of the action, as in its command.
+    pub verb: &'static str,
+    /// What happened to the items that the action changed.
+    pub done: &'static str,
+    /// The phrase that describes what happens to items that are currently being delivered.
+    pub in_delivery: &'static str,
+    /// The description of items that the action did not affect.
+    pub unaffected: &'static str,
+}
+
+/// Returns the phrases for an action.
+pub fn action_wording(action: AdminAction) -> ActionWording {
+    let (verb, done, marked, missing) = match action {
+        AdminAction::Hold => (
+            "hold",
+            "held",
+            "they will be held if the current delivery attempt fails",
+            "already held or no longer queued",
+        ),
+        AdminAction::Release => (
+            "release",
+            "released for immediate delivery",
+            "they will be retried immediately if the current delivery attempt fails",
+            "not held or no longer queued",
+        ),
+        AdminAction::Drop => (
+            "drop",
+            "dropped",
+            "they will be dropped if the current delivery attempt fails",
+            "no longer queued",
+        ),
+        AdminAction::Retry | AdminAction::Unspecified => (
+            "retry",
+            "scheduled for immediate delivery",
+            "they will be retried immediately if the current attempt cannot reach any host",
+            "held (they stay on hold) or no longer queued",
+        ),
+    };
+    ActionWording {
+        verb,
+        done,
+        in_delivery: marked,
+        unaffected: missing,
     }
 }
 
