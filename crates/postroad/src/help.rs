@@ -183,10 +183,10 @@ fn hide_rare_flags(command: Command, is_node: bool) -> Command {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+    use commands::Plugin;
     use settings::Cli;
 
     use super::*;
-    use crate::admin::kubectl::Plugin;
 
     fn help_output_for(line: &str) -> String {
         let program = apply_help_layout(Cli::command(), false);

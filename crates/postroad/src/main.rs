@@ -11,15 +11,12 @@
 //! health.rs         serves readiness and metrics over HTTP
 //! threads.rs        Tokio runtime setup
 //! exit_code.rs      exit codes
-//! doctor.rs         checks the DNS records of a domain and of the relay
 //! console/          the pages of the web console, served by console_command.rs
 //! inbox_command.rs  the server for `delivery.catch`
 //! inbox_smtp.rs     receives mail for that server and for `dev`
 //! sendmail/         the traditional sendmail, mailq and newaliases
 //! help.rs           the layout of `--help`
 //! manuals.rs        shell completions and man pages
-//! admin/            status, queue, history, why, pause, members, apply, get, config, send,
-//!                   account, check, pki; kubectl/ is the plugin
 //! ```
 
 // Replaces the standard `print!` family of macros.
@@ -32,12 +29,10 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-mod admin;
 mod console;
 mod console_command;
 mod describe;
 mod dev;
-mod doctor;
 mod exit_code;
 mod health;
 mod help;
@@ -52,7 +47,7 @@ mod telemetry;
 mod threads;
 mod up;
 
-use admin::kubectl::{self, Plugin};
+use commands::Plugin;
 use data_dir::permissions::set_private_umask;
 use settings::{Cli, Command, Queue};
 use terminal::Failure;
@@ -125,7 +120,7 @@ fn parse_command_line() -> Result<(Cli, Option<Plugin>), clap::Error> {
     let program_path = std::env::args_os().next();
     let program_path = program_path.as_deref().map(std::path::Path::new);
     let name = program_path.and_then(|path| path.file_stem());
-    let is_plugin = name.is_some_and(|name| name == kubectl::PLUGIN_PROGRAM_NAME);
+    let is_plugin = name.is_some_and(|name| name == commands::PLUGIN_PROGRAM_NAME);
     let command = if is_plugin {
         Plugin::cli_definition
     } else {
@@ -176,8 +171,8 @@ async fn run(command: Command) -> Result<(), Failure> {
     match command {
         Command::Dev(settings) => dev::run(settings).await,
         Command::Up(settings) => up::run(settings).await,
-        Command::Init(settings) => admin::init::run(&settings),
-        Command::Import(command) => admin::import::run(command),
+        Command::Init(settings) => commands::init(&settings),
+        Command::Import(command) => commands::import(command),
         Command::Edge(settings) => role::run_edge(settings).await,
         Command::Delivery(settings) => role::run_delivery(settings).await,
         Command::Inbox(settings) => inbox_command::run(settings).await,
@@ -185,38 +180,38 @@ async fn run(command: Command) -> Result<(), Failure> {
             let Queue { node, command } = *queue;
             match command {
                 None => role::run_queue(node).await,
-                Some(command) => admin::queue::run(command).await,
+                Some(command) => commands::queue(command).await,
             }
         }
-        Command::Status(settings) => admin::status::run(settings).await,
+        Command::Status(settings) => commands::status(settings).await,
         Command::Console(settings) => console_command::run(settings).await,
-        Command::Trace(settings) => admin::history::trace::run(settings).await,
-        Command::Log(settings) => admin::history::log::run(settings).await,
-        Command::Report(settings) => admin::history::report::run(settings).await,
-        Command::WarmUp(settings) => admin::warm_up::run(settings).await,
-        Command::Why(settings) => admin::why::run(settings).await,
-        Command::Pause(settings) => admin::pause::pause(settings).await,
-        Command::Resume(settings) => admin::pause::resume(settings).await,
-        Command::Members(command) => admin::members::run(command).await,
-        Command::Upgrade(settings) => admin::upgrade::run(settings).await,
-        Command::Suppress(command) => admin::suppress::run(command).await,
-        Command::Reputation(command) => admin::reputation::run(command).await,
-        Command::Backup(settings) => admin::backup::save::run(settings).await,
-        Command::Restore(settings) => admin::backup::restore::run(settings).await,
-        Command::Sink(command) => admin::sink::run(command).await,
-        Command::Send(settings) => admin::send::run(settings).await,
+        Command::Trace(settings) => commands::trace(settings).await,
+        Command::Log(settings) => commands::log(settings).await,
+        Command::Report(settings) => commands::report(settings).await,
+        Command::WarmUp(settings) => commands::warm_up(settings).await,
+        Command::Why(settings) => commands::why(settings).await,
+        Command::Pause(settings) => commands::pause(settings).await,
+        Command::Resume(settings) => commands::resume(settings).await,
+        Command::Members(command) => commands::members(command).await,
+        Command::Upgrade(settings) => commands::upgrade(settings).await,
+        Command::Suppress(command) => commands::suppress(command).await,
+        Command::Reputation(command) => commands::reputation(command).await,
+        Command::Backup(settings) => commands::backup(settings, VERSION).await,
+        Command::Restore(settings) => commands::restore(settings).await,
+        Command::Sink(command) => commands::sink(command).await,
+        Command::Send(settings) => commands::send(settings).await,
         // `sendmail::run_if_selected` has handled the command unless a flag precedes it.
         Command::Sendmail(_) => Err(Failure::usage("`sendmail` must be the first argument")),
-        Command::Account(command) => admin::account::run(command).await,
-        Command::Dkim(command) => admin::dkim::run(command),
-        Command::Apply(settings) => admin::config::apply(settings).await,
-        Command::Get(settings) => admin::get::run(settings).await,
-        Command::Config(command) => admin::config::run(command).await,
-        Command::Dns(settings) => admin::dns::run(settings).await,
-        Command::Doctor(settings) => doctor::run(settings).await,
-        Command::Bundle(settings) => kubectl::bundle::run(settings).await,
-        Command::Check(settings) => admin::check::run(settings),
-        Command::Pki(command) => admin::pki::run(command),
+        Command::Account(command) => commands::account(command).await,
+        Command::Dkim(command) => commands::dkim(command),
+        Command::Apply(settings) => commands::apply(settings).await,
+        Command::Get(settings) => commands::get(settings).await,
+        Command::Config(command) => commands::config(command).await,
+        Command::Dns(settings) => commands::dns(settings).await,
+        Command::Doctor(settings) => commands::doctor(settings).await,
+        Command::Bundle(settings) => commands::bundle(settings, VERSION).await,
+        Command::Check(settings) => commands::check(settings),
+        Command::Pki(command) => commands::pki(command),
         Command::Completions { shell } => {
             manuals::print_completions(shell);
             Ok(())

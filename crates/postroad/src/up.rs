@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use commands::GeneratedConfig;
 use config::CatalogReceiver;
 use data_dir::{DataDir, Node};
 use resource::AuthUse;
@@ -15,7 +16,6 @@ use spool::{Pickup, known};
 use terminal::Failure;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::init::from_settings::GeneratedConfig;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::{console_command, health, shutdown, telemetry};

@@ -7,8 +7,6 @@ use std::time::Duration;
 use message::{Envelope, Mailbox, ReversePath};
 use terminal::Failure;
 
-use crate::admin;
-
 /// Delay before sending simulated feedback. Lets the delivery be recorded first, so that the events
 /// are in their natural order.
 const FEEDBACK_SEND_DELAY: Duration = Duration::from_secs(1);
@@ -78,7 +76,7 @@ impl FeedbackMessage {
         let mut envelope = Envelope::new(ReversePath::Null);
         envelope.recipients.push(self.to);
         let submit =
-            move || admin::send::submit_to_local_listener(edge, envelope, self.content.into());
+            move || commands::submit_to_local_listener(edge, envelope, self.content.into());
         let sent = tokio::task::spawn_blocking(submit).await;
         if let Err(error) = sent.unwrap_or_else(|error| Err(Failure::failed(error))) {
             tracing::warn!(%error, "failed to send the simulated bounce or complaint");

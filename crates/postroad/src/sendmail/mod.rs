@@ -26,7 +26,6 @@ mod smtp_input;
 mod smtp_output;
 mod user;
 
-use crate::admin;
 use compose::InputMessage;
 use error::SendmailError;
 use options::{Mode, Options};
@@ -211,7 +210,7 @@ async fn flush(spool: Option<&Spool>) -> Result<(), SendmailError> {
             return Ok(());
         }
     }
-    let retried = admin::queue::action::run(AdminAction::Retry, action).await;
+    let retried = commands::act_on_items(AdminAction::Retry, action).await;
     retried.map_err(SendmailError::Unavailable)
 }
 

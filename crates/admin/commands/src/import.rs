@@ -1,0 +1,139 @@
+//! `postroad import postfix`: reads Postfix's files, writes the converted ones, and prints the
+//! report.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal};
+use std::path::Path;
+
+use config::machine_host_name;
+use postfix_import::{Finding, Import, Input, Outcome};
+use serde_json::json;
+use settings::{ImportCommand, ImportPostfix};
+use terminal::out::print_json;
+use terminal::table::{sanitize_for_terminal, shell_quote};
+use terminal::{Failure, input};
+
+use crate::new_file;
+
+/// Maximum size of one input file in bytes, enough for a table of a million addresses.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+const HEADINGS: [(Outcome, &str); 5] = [
+    (
+        Outcome::Restriction,
+        "RESTRICTIONS THAT WERE NOT CARRIED OVER",
+    ),
+    (Outcome::NotCarried, "Not carried over"),
+    (Outcome::Differs, "Carried over with a difference"),
+    (Outcome::Carried, "Carried over"),
+    (Outcome::NoEffect, "Not needed"),
+];
+
+/// Runs `postroad import`. Writes nothing unless the resources are valid.
+pub fn run(command: ImportCommand) -> Result<(), Failure> {
+    let ImportCommand::Postfix(settings) = command;
+    new_file::require_empty_dir(&settings.out, "import")?;
+    let import = convert(&settings)?;
+    let dir = settings.out.display();
+    for (name, text) in &import.files {
+        new_file::write(&settings.out.join(name), text)
+            .map_err(|error| Failure::failed(format!("{error}; {dir} is incomplete")))?;
+    }
+    if settings.json {
+        let files: Vec<&String> = import.files.iter().map(|(name, _)| name).collect();
+        print_json(&json!({
+            "findings": import.findings,
+            "files": files,
+            "listen_flags": import.listen_flags,
+        }));
+    } else {
+        print_report(&settings.out, &import);
+    }
+    let is_restriction = |finding: &Finding| finding.outcome == Outcome::Restriction;
+    if import.findings.iter().any(is_restriction) {
+        return Err(Failure::failed(format!(
+            "{dir} was written, but it lacks restrictions that Postfix enforces; review those at \
+             the top of the report before you start the relay"
+        )));
+    }
+    Ok(())
+}
+
+fn convert(settings: &ImportPostfix) -> Result<Import, Failure> {
+    if settings.main == Path::new("-") && io::stdin().is_terminal() {
+        return Err(Failure::usage(
+            "no input; name main.cf, or run `postconf -n | postroad import postfix --out DIR`",
+        ));
+    }
+    let main = read_argument(&settings.main)?;
+    let master = settings.master.as_deref().map(read_argument).transpose()?;
+    let read_file = |path: &str| {
+        let path = settings.root.join(path.trim_start_matches('/'));
+        // Opening a FIFO would block.
+        if !fs::metadata(&path)?.is_file() {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        input::read(&File::open(path)?, FILE_BYTES_MAX).map_err(io::Error::other)
+    };
+    postfix_import::import(Input {
+        main: &main,
+        master: master.as_deref(),
+        machine_hostname: &machine_host_name(),
+        read_file: &read_file,
+    })
+    .map_err(Failure::failed)
+}
+
+fn read_argument(path: &Path) -> Result<Vec<u8>, Failure> {
+    let file = if path == Path::new("-") {
+        input::stdin_as_file()
+    } else {
+        File::open(path)
+    };
+    file.map_err(input::ReadError::from)
+        .and_then(|file| input::read(&file, FILE_BYTES_MAX))
+        .map_err(|error| Failure::failed(format!("cannot read {}: {error}", path.display())))
+}
+
+fn print_report(dir: &Path, import: &Import) {
+    for (outcome, heading) in HEADINGS {
+        let of_outcome = |finding: &&Finding| finding.outcome == outcome;
+        let findings: Vec<&Finding> = import.findings.iter().filter(of_outcome).collect();
+        if findings.is_empty() {
+            continue;
+        }
+        println!("{heading}:");
+        for finding in findings {
+            let source = finding.source.as_ref().map(|source| format!(" ({source})"));
+            let (setting, text) = (&finding.setting, util::os_error::strip_codes(&finding.text));
+            let line = format!("{setting}{}: {text}", source.unwrap_or_default());
+            println!("  {}", sanitize_for_terminal(&line));
+        }
+        println!();
+    }
+    println!(
+        "Wrote {}. Check it, stop Postfix, and start the relay:\n",
+        dir.display()
+    );
+    let dir = shell_quote(&dir.to_string_lossy());
+    let flags = import.listen_flags.iter().map(|flag| shell_quote(flag));
+    println!("  postroad check -f {dir}");
+    let flags: String = flags.map(|flag| format!(" {flag}")).collect();
+    println!("  postroad up -f {dir}{flags}");
+    if import.listen_flags.is_empty() {
+        return;
+    }
+    println!(
+        "\nFor the service, copy the files to /etc/postroad, and set in /etc/default/postroad:\n"
+    );
+    for (flag, variable) in [
+        ("--listen", "POSTROAD_LISTEN"),
+        ("--listen-tls", "POSTROAD_LISTEN_TLS"),
+    ] {
+        let pairs = import.listen_flags.chunks(2).filter(|pair| pair[0] == flag);
+        let addresses: Vec<&str> = pairs.map(|pair| &*pair[1]).collect();
+        if !addresses.is_empty() {
+            println!("  {variable}={}", addresses.join(","));
+        }
+    }
+}
