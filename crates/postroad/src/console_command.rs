@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use admin_client::gateway;
+use console::ConsoleState;
 use rpc::QueueClient;
 use settings::{OptionalListenAddress, WebListen};
 use terminal::Failure;
 use tokio::net::TcpListener;
 use web::{AccessGuard, LoginSecrets, SiteLayout};
 
-use crate::console::{self, ConsoleState};
 use crate::shutdown::ShutdownSignals;
 
 /// Default port of the web console. Port 8025 is taken by `postroad dev`, and by the health

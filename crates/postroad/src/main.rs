@@ -11,7 +11,7 @@
 //! health.rs         serves readiness and metrics over HTTP
 //! threads.rs        Tokio runtime setup
 //! exit_code.rs      exit codes
-//! console/          the pages of the web console, served by console_command.rs
+//! console_command.rs serves the web console
 //! inbox_command.rs  the server for `delivery.catch`
 //! inbox_smtp.rs     receives mail for that server and for `dev`
 //! sendmail/         the traditional sendmail, mailq and newaliases
@@ -29,7 +29,6 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-mod console;
 mod console_command;
 mod describe;
 mod dev;

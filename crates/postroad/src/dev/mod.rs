@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use clap::{Args, FromArgMatches};
+use console::ConsoleState;
 use futures::FutureExt;
 use inbox::Inbox;
 use rpc::client::InProcessNodeRegistry;
@@ -21,7 +22,6 @@ use terminal::Failure;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::console::{self, ConsoleState};
 use crate::role::{ReadinessProbe, Role};
 use crate::{inbox_smtp, shutdown, up};
 use next_hop::DevInboxNextHop;

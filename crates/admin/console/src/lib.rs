@@ -29,7 +29,9 @@ pub use message::timeline;
 /// State shared by all console pages.
 #[derive(Clone)]
 pub struct ConsoleState {
+    /// The connection to the queue, whose rights every page has.
     pub client: rpc::QueueClient,
+    /// The label and menu around every page.
     pub site: Arc<web::SiteLayout>,
     /// The resource directory given with `-f`, if any.
     pub files: Option<PathBuf>,

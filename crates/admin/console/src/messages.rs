@@ -17,10 +17,10 @@ use terminal::table::truncate_text;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
-use super::flags::FormFlags;
-use super::items::REASON_CHARS_MAX;
-use super::page::{self, capitalized, status_badge, text_field};
-use super::{ConsoleState, refresh};
+use crate::flags::FormFlags;
+use crate::items::REASON_CHARS_MAX;
+use crate::page::{self, capitalized, status_badge, text_field};
+use crate::{ConsoleState, refresh};
 
 const SEARCH_FORM_FIELDS: [&str; 8] = [
     "q", "result", "domain", "tenant", "class", "tag", "since", "until",

@@ -14,8 +14,8 @@ use resource::reputation::Sender;
 use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::page::{self, capitalized, render_cli_text};
+use crate::page::{capitalized, render_cli_text};
+use crate::{ConsoleState, page};
 
 /// The spam rate in percent that Gmail asks senders to stay below
 /// (<https://support.google.com/mail/answer/81126>).

@@ -14,13 +14,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use events::{EventCounts, EventKind, OTHER_TAGS_KEY, ReportDimension, ReportQuery, ReportTable};
 use maud::{Markup, html};
-use settings::TimeArgument;
+use settings::{TimeArgument, history};
 use suppression::{DAY_MS, format_rfc3339};
 use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::page::{page_response, shell_quote, with_read_timeout};
+use crate::ConsoleState;
+use crate::page::{page_response, shell_quote, with_read_timeout};
 
 /// Maximum rows requested per report: enough for 40 days by hour.
 const REPORT_ROWS_MAX: usize = 1_000;
@@ -103,7 +103,7 @@ fn parse_query(params: &FormParams) -> Result<ReportQuery, Failure> {
         .parse::<ReportDimension>();
     let domain = params.get("domain");
     let domain = domain.map(|text| resource::parse_domain(text.trim_start_matches('@')));
-    let tag = params.get("tag").map(settings::history::tag);
+    let tag = params.get("tag").map(history::tag);
     Ok(ReportQuery {
         group_by: vec![by.map_err(|error| Failure::Usage(error.to_string()))?],
         tenant: params.get("tenant").map(str::to_owned),

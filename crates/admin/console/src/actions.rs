@@ -18,10 +18,9 @@ use terminal::table::format_size;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::flags::FormFlags;
-use super::items;
-use super::page::{self, capitalized, pluralize};
+use crate::flags::FormFlags;
+use crate::page::{capitalized, pluralize};
+use crate::{ConsoleState, items, page};
 
 pub(super) const QUEUE_ACTIONS: [AdminAction; 4] = [
     AdminAction::Retry,

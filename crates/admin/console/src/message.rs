@@ -18,8 +18,8 @@ use terminal::table::format_size;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
-use super::page::{self, capitalized, status_badge};
-use super::{ConsoleState, actions, items, source};
+use crate::page::{self, capitalized, status_badge};
+use crate::{ConsoleState, actions, items, source};
 
 /// Maximum recipients whose timelines are shown. A search by address finds the others.
 const RECIPIENTS_SHOWN_MAX: usize = 100;

@@ -11,9 +11,9 @@ use settings::pacing::Pause;
 use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::flags::FormFlags;
-use super::page::{self, text_field};
+use crate::flags::FormFlags;
+use crate::page::text_field;
+use crate::{ConsoleState, page};
 
 pub(super) async fn fetch_pauses(console: &ConsoleState) -> Result<Vec<ManualPause>, Failure> {
     let answer =

@@ -17,9 +17,9 @@ use terminal::Failure;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
-use crate::console::ConsoleState;
-use crate::console::domains::resources::run_blocking;
-use crate::console::page::{http_status_for_failure, page_response};
+use crate::ConsoleState;
+use crate::domains::resources::run_blocking;
+use crate::page::{http_status_for_failure, page_response};
 
 /// Maximum import problems listed on the page: one screen.
 const PROBLEMS_SHOWN_MAX: usize = 20;

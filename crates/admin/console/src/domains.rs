@@ -18,9 +18,9 @@ use resource::document::DomainBody;
 use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::page::{error_notice, page_response, render_cli_text, shell_quote};
-use super::reports::paging::paginate_rows;
+use crate::ConsoleState;
+use crate::page::{error_notice, page_response, render_cli_text, shell_quote};
+use crate::reports::paging::paginate_rows;
 use resources::{DeclaredResources, admin_resource_dir, run_blocking};
 
 pub(super) fn routes() -> Router<ConsoleState> {

@@ -14,7 +14,7 @@ use resource::{
 };
 use terminal::Failure;
 
-use crate::console::{ConsoleState, page};
+use crate::{ConsoleState, page};
 
 /// The parts of the config that the pages display.
 pub struct DeclaredResources {

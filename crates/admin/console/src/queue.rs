@@ -21,11 +21,11 @@ use terminal::table::truncate_text;
 use util::clock::unix_ms;
 use web::{FormParams, Page, format_number};
 
-use super::actions::{self, ITEM_FILTER_FIELDS};
-use super::flags::FormFlags;
-use super::items::{self, ItemPage, REASON_CHARS_MAX};
-use super::page::{self, capitalized, text_field};
-use super::{ConsoleState, pauses};
+use crate::actions::{self, ITEM_FILTER_FIELDS};
+use crate::flags::FormFlags;
+use crate::items::{self, ItemPage, REASON_CHARS_MAX};
+use crate::page::{self, capitalized, text_field};
+use crate::{ConsoleState, pauses};
 
 const ITEMS_PER_PAGE: usize = 50;
 /// How long the Queue page searches for items that match a filter before it offers a link to

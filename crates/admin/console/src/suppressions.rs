@@ -16,9 +16,9 @@ use terminal::Failure;
 use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::page::{page_response, shell_quote, with_read_timeout};
-use super::reports::paging::ROWS_PER_PAGE;
+use crate::ConsoleState;
+use crate::page::{page_response, shell_quote, with_read_timeout};
+use crate::reports::paging::ROWS_PER_PAGE;
 
 /// Maximum records per shard scanned for one search page. Mail processing waits during the scan.
 const RECORDS_SCANNED_PER_SHARD_MAX: u32 = 2_000;

@@ -18,9 +18,9 @@ use terminal::table::format_time_span;
 use util::clock::unix_ms;
 use web::{BarGroup, Page, Series, StatusTone};
 
-use super::page::{self, capitalized, pluralize};
-use super::refresh::{self, CachedQueryResult};
-use super::{ConsoleState, items, pauses, queue};
+use crate::page::{self, capitalized, pluralize};
+use crate::refresh::{self, CachedQueryResult};
+use crate::{ConsoleState, items, pauses, queue};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Number of hours shown in the overview chart, one bar group each. The last is the current hour.

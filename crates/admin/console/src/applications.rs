@@ -13,11 +13,11 @@ use resource::{AuthUse, Catalog, ListenerSettings, TlsMode};
 use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
-use super::domains::files_flag;
-use super::domains::resources::DeclaredResources;
-use super::page::{error_notice, page_response, with_read_timeout};
-use super::reports::paging::paginate_rows;
+use crate::ConsoleState;
+use crate::domains::files_flag;
+use crate::domains::resources::DeclaredResources;
+use crate::page::{error_notice, page_response, with_read_timeout};
+use crate::reports::paging::paginate_rows;
 
 pub(super) fn routes() -> Router<ConsoleState> {
     Router::new()

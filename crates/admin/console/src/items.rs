@@ -11,7 +11,7 @@ use rpc::{CallError, QueueClient};
 use settings::MessageSelector;
 use terminal::table::truncate_text;
 
-use super::page::status_badge;
+use crate::page::status_badge;
 
 /// Maximum items that a queue node returns per call.
 const CALL_ITEMS_MAX: usize = 1_000;

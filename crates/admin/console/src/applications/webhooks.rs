@@ -16,11 +16,9 @@ use util::clock::unix_ms;
 use web::{FormParams, Page, StatusTone};
 use webhook::stored::{Action, DeadLetter, ShardRecords};
 
-use crate::console::ConsoleState;
-use crate::console::page::{
-    http_status_for_failure, page_response, shell_quote, with_read_timeout,
-};
-use crate::console::reports::paging::paginate_rows;
+use crate::ConsoleState;
+use crate::page::{http_status_for_failure, page_response, shell_quote, with_read_timeout};
+use crate::reports::paging::paginate_rows;
 
 const WEBHOOK_PAGE_PATH: &str = "/applications/webhook";
 

@@ -12,7 +12,7 @@ use rpc::CallError;
 use settings::MessageSelector;
 use web::{FormParams, Page};
 
-use super::{ConsoleState, page};
+use crate::{ConsoleState, page};
 
 pub(super) fn render_source_links(id: &str) -> Markup {
     html! {

@@ -8,7 +8,8 @@ use maud::{Markup, html};
 use terminal::Failure;
 use web::{FormParams, Page, StatusTone};
 
-use super::ConsoleState;
+use crate::ConsoleState;
+
 pub(super) use terminal::table::shell_quote;
 
 /// How long a console page waits for a read from the queue. The queue client itself would retry for

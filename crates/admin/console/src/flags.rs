@@ -9,7 +9,7 @@ use clap::{Args, Command};
 use terminal::Failure;
 use web::FormParams;
 
-use super::page::shell_quote;
+use crate::page::shell_quote;
 
 /// Maximum bytes of a value that an error may quote. More would let a crafted link inject text into
 /// the page.
