@@ -2,21 +2,20 @@
 //! command.
 //!
 //! ```text
-//! up.rs             runs all roles in one process
-//! dev/              `up` with an inbox as the only next hop
-//! queue_config.rs   passes retry times and other settings to a queue node
-//! role.rs           edge, queue and delivery tasks, with readiness and shutdown handles
-//! shutdown.rs       runs the roles and shuts them down in order
-//! telemetry.rs      logging, metrics, traces and the panic hook
-//! health.rs         serves readiness and metrics over HTTP
-//! threads.rs        Tokio runtime setup
-//! exit_code.rs      exit codes
-//! console_command.rs serves the web console
-//! inbox_command.rs  the server for `delivery.catch`
-//! inbox_smtp.rs     receives mail for that server and for `dev`
-//! sendmail/         the traditional sendmail, mailq and newaliases
-//! help.rs           the layout of `--help`
-//! manuals.rs        shell completions and man pages
+//! up.rs               runs all roles in one process
+//! dev/                `up` with an inbox as the only next hop
+//! queue_config.rs     passes retry times and other settings to a queue node
+//! role.rs             edge, queue and delivery tasks, with readiness and shutdown handles
+//! shutdown.rs         runs the roles and shuts them down in order
+//! telemetry.rs        logging, metrics, traces and the panic hook
+//! health.rs           serves readiness and metrics over HTTP
+//! threads.rs          Tokio runtime setup
+//! exit_code.rs        exit codes
+//! console_command.rs  serves the web console
+//! inbox_command.rs    the server for `delivery.catch`
+//! inbox_smtp.rs       receives mail for that server and for `dev`
+//! help.rs             the layout of `--help`
+//! manuals.rs          shell completions and man pages
 //! ```
 
 // Replaces the standard `print!` family of macros.
@@ -40,7 +39,6 @@ mod inbox_smtp;
 mod manuals;
 mod queue_config;
 mod role;
-mod sendmail;
 mod shutdown;
 mod telemetry;
 mod threads;

@@ -7,7 +7,7 @@ use message::{AddressError, Reply};
 use spool::SpoolEnvelope;
 use terminal::Failure;
 
-use super::compose::MESSAGE_BYTES_MAX;
+use crate::compose::MESSAGE_BYTES_MAX;
 
 const EX_USAGE: u8 = 64;
 const EX_DATAERR: u8 = 65;

@@ -21,7 +21,7 @@ impl LocalUser {
                 full_name: String::new(),
             }
         });
-        if super::compose::check_address(&user.login).is_err() {
+        if crate::compose::check_address(&user.login).is_err() {
             user.login = format!("uid-{uid}");
         }
         user.full_name = variable("NAME").unwrap_or(user.full_name);

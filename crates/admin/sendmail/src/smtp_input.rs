@@ -8,7 +8,7 @@ use message::{Domain, Envelope, Host, Mailbox, Reply, ReturnContent};
 use smtp::server::{Answer, Config, Output, Question, Session};
 use spool::{SpoolEnvelope, SpoolRecipient};
 
-use super::error::SendmailError;
+use crate::error::SendmailError;
 
 /// Stands for the relay's default domain while the session holds an address, and is then removed.
 const PLACEHOLDER_DOMAIN: &str = "default-domain.invalid";

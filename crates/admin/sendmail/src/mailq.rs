@@ -11,7 +11,7 @@ use settings::Connection;
 use spool::{PickupStatus, Spool, SpoolEntry, SpoolFile};
 use terminal::Failure;
 
-use super::error::SendmailError;
+use crate::error::SendmailError;
 
 /// Maximum queue items listed, which bounds time and memory. The last line counts all messages.
 const ITEMS_LISTED_MAX: usize = 100_000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use config::{SecretReader, socket};
 use terminal::Failure;
 
-use super::error::SendmailError;
+use crate::error::SendmailError;
 
 /// How long to wait for the relay. It loads the largest alias files within seconds.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);

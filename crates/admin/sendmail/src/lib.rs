@@ -3,6 +3,10 @@
 //! They run before the rest of the program is set up: they must start quickly, they have their own
 //! syntax and exit codes, and a variable that is meant for a node must not make them fail.
 
+// Replaces the standard `print!` family of macros.
+#[macro_use]
+extern crate terminal;
+
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};

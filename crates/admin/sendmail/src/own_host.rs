@@ -6,7 +6,7 @@ use message::mime::address_spans;
 use message::submission::is_field_signed;
 use spool::SpoolEnvelope;
 
-use super::compose::ADDRESS_FIELDS;
+use crate::compose::ADDRESS_FIELDS;
 
 /// The names of this machine that are not in the DNS.
 pub struct OwnHost {

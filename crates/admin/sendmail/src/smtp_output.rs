@@ -11,8 +11,8 @@ use std::time::Duration;
 use message::{Reply, ReplyParser};
 use spool::SpoolEnvelope;
 
-use super::error::SendmailError;
-use super::own_host::OwnHost;
+use crate::error::SendmailError;
+use crate::own_host::OwnHost;
 
 /// Timeout for each read and write. The relay answers well within it even if its queue is down.
 const IO_TIMEOUT: Duration = Duration::from_secs(120);

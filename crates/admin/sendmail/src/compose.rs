@@ -14,10 +14,10 @@ use message::submission::{
 use message::{AddressError, DsnNotifyFlags, Mailbox};
 use spool::{SpoolEnvelope, SpoolRecipient};
 
-use super::error::SendmailError;
-use super::options::Options;
-use super::own_host::OwnHost;
-use super::user::LocalUser;
+use crate::error::SendmailError;
+use crate::options::Options;
+use crate::own_host::OwnHost;
+use crate::user::LocalUser;
 
 /// Maximum bytes of a message: the largest limit that a relay can be configured with.
 pub const MESSAGE_BYTES_MAX: u64 = 128 << 20;
@@ -315,7 +315,7 @@ pub fn check_address(address: &str) -> Result<(), AddressError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sendmail::options::Mode;
+    use crate::options::Mode;
 
     const DATE: &str = "Date: Thu, 01 Jan 1970 00:00:00 +0000\r\n";
 

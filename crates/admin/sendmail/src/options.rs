@@ -3,7 +3,7 @@
 
 use message::{DsnNotifyFlags, MessageDsnParams};
 
-use super::error::SendmailError;
+use crate::error::SendmailError;
 
 /// Options that have a value and no effect here: other mail servers' settings, the body type
 /// (which is detected), the hop count and log settings.
