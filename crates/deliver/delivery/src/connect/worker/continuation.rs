@@ -4,7 +4,7 @@
 use proto::v1;
 
 use super::prepare::Preparation;
-use super::{ConnectionWorker, LOST_CONNECTIONS_MAX, quit_and_wait_for_close};
+use super::{ConnectionState, ConnectionWorker, LOST_CONNECTIONS_MAX, quit_and_wait_for_close};
 use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::connect::connection::Connection;
@@ -19,17 +19,16 @@ const ATTEMPTS_BEFORE_ALL_HOSTS: u32 = 2;
 
 impl ConnectionWorker {
     /// Sends an item in as many consecutive transactions as the host needs (RFC 5321 section
-    /// 4.5.3.1.10). Returns `None` if the connection is still usable. Otherwise returns whether the
-    /// connection had been used for an earlier transaction.
+    /// 4.5.3.1.10).
     pub(super) async fn send_item_on_connection(
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
         preparation: Option<Box<Preparation>>,
         used: bool,
-    ) -> Option<bool> {
+    ) -> ConnectionState {
         connection.message_count += 1;
-        let mut connection_ended = self
+        let mut state = self
             .transact_catching_panics(connection, work, preparation, used)
             .await;
         while let Some((mut work, results)) = self.next_transaction_item.take() {
@@ -37,7 +36,8 @@ impl ConnectionWorker {
             if work.unsubscribe.is_some() {
                 let max_messages = self.messages_per_connection();
                 let is_full = connection.message_count >= max_messages;
-                if (is_full || connection_ended.is_some()) && work.plan_retry_for_remaining_links()
+                if (is_full || state != ConnectionState::Usable)
+                    && work.plan_retry_for_remaining_links()
                 {
                     self.end_attempt(work, results, Some(&connection.hop));
                     break;
@@ -45,7 +45,7 @@ impl ConnectionWorker {
                 connection.message_count += 1;
                 connection.may_take_item_early &= connection.message_count < max_messages;
             }
-            if connection_ended.is_some() {
+            if state != ConnectionState::Usable {
                 if work.is_delivered_in_part() || work.lost_connections >= LOST_CONNECTIONS_MAX {
                     self.end_attempt(work, results, Some(&connection.hop));
                 } else {
@@ -60,11 +60,11 @@ impl ConnectionWorker {
                 }
                 break;
             }
-            connection_ended = self
+            state = self
                 .transact_catching_panics(connection, work, None, true)
                 .await;
         }
-        connection_ended
+        state
     }
 
     /// Offers an undelivered item to the other hosts, each on its own connection. The connection to
@@ -113,10 +113,10 @@ impl ConnectionWorker {
             let Ok(mut connection) = self.dial(hop).await else {
                 continue;
             };
-            let connection_ended = self
+            let state = self
                 .send_item_on_connection(&mut connection, work, None, false)
                 .await;
-            if connection_ended.is_none() {
+            if state == ConnectionState::Usable {
                 quit_and_wait_for_close(connection).await;
             }
             let (again, host_results) =

@@ -67,6 +67,15 @@ enum ConnectionEnd {
     Broken { used: bool },
 }
 
+/// The state of a connection after a transaction.
+#[derive(Clone, Copy, PartialEq)]
+enum ConnectionState {
+    /// It can carry another transaction.
+    Usable,
+    /// It has ended. If `used`, it had carried an earlier transaction.
+    Ended { used: bool },
+}
+
 /// A queue item whose delivery attempt is unfinished, with the results to report if the attempt
 /// cannot continue.
 type UnfinishedItem = Option<(DeliveryItem, Vec<v1::RecipientResult>)>;
@@ -456,23 +465,27 @@ impl ConnectionWorker {
         }
     }
 
-    /// Runs one SMTP transaction for an item. Returns `None` if the connection is still usable. If
-    /// it has ended, returns `Some(used)`, where `used` tells whether it had carried an earlier
-    /// transaction. An item that was taken early already has its `preparation`.
+    /// Runs one SMTP transaction for an item. `used` tells whether the connection has carried an
+    /// earlier one. An item that was taken early already has its `preparation`.
     async fn run_transaction(
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
         preparation: Option<Box<Preparation>>,
         used: bool,
-    ) -> Option<bool> {
-        let (work, mut permit) = self.with_send_permit(work).await?;
+    ) -> ConnectionState {
+        let Some((work, mut permit)) = self.with_send_permit(work).await else {
+            return ConnectionState::Usable;
+        };
         let start = now();
-        let (work, admitted) = self.charge_quota(&connection.hop, work).await?;
+        let Some((work, admitted)) = self.charge_quota(&connection.hop, work).await else {
+            return ConnectionState::Usable;
+        };
         let is_taken_early = preparation.is_some();
-        let (work, warm_up) = self
-            .charge_warm_up(&connection.hop, work, is_taken_early)
-            .await?;
+        let charging = self.charge_warm_up(&connection.hop, work, is_taken_early);
+        let Some((work, warm_up)) = charging.await else {
+            return ConnectionState::Usable;
+        };
         let suspect = CrashSuspect::from(&work);
         let preparation = match preparation {
             Some(preparation) => preparation,
@@ -498,7 +511,7 @@ impl ConnectionWorker {
                 }
                 let results = work.results_for_all(&result);
                 self.end_attempt(work, results, None);
-                return None;
+                return ConnectionState::Usable;
             }
         };
         let _sending = self.context.suspects.track_transaction(suspect);
@@ -601,7 +614,7 @@ impl ConnectionWorker {
                         "internal error: the SMTP session ended without a delivery result",
                     ));
                     self.end_attempt(work, results, Some(&connection.hop));
-                    return Some(used);
+                    return ConnectionState::Ended { used };
                 }
             }
         }

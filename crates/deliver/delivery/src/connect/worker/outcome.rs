@@ -4,7 +4,7 @@ use lease::transaction::{StepAfterTransaction, TransactionEnd};
 use lease::{AttemptStopReason, outcomes};
 use smtp::client::{Answer, Question, TransactionOutcome};
 
-use super::{ConnectionWorker, LOST_CONNECTIONS_MAX};
+use super::{ConnectionState, ConnectionWorker, LOST_CONNECTIONS_MAX};
 use crate::attempt::{self, AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::connect::batch;
@@ -164,13 +164,12 @@ impl ConnectionWorker {
         }
     }
 
-    /// Drives the session after a transaction. Returns `None` if the connection can serve another
-    /// item.
+    /// Drives the session after a transaction, until it can serve another item or has ended.
     pub(super) async fn wait_until_ready_or_closed(
         &mut self,
         connection: &mut Connection,
         used: bool,
-    ) -> Option<bool> {
+    ) -> ConnectionState {
         loop {
             match connection.next(std::future::pending()).await {
                 // Keep the connection only if the host is not throttling and no item needs a new
@@ -178,14 +177,14 @@ impl ConnectionWorker {
                 SmtpSessionEvent::Ask(Question::Next)
                     if self.reconnect_item.is_none() && !self.is_throttled =>
                 {
-                    return None;
+                    return ConnectionState::Usable;
                 }
                 SmtpSessionEvent::Ask(Question::Next) => {
                     // The host may be slow to answer QUIT.
                     self.give_back_next_item();
                     connection.answer_session_question(Answer::Quit)
                 }
-                SmtpSessionEvent::Closed => return Some(used),
+                SmtpSessionEvent::Closed => return ConnectionState::Ended { used },
                 _ => {}
             }
         }

@@ -5,8 +5,8 @@ use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 
-use super::ConnectionWorker;
 use super::prepare::Preparation;
+use super::{ConnectionState, ConnectionWorker};
 use crate::attempt::DeliveryItem;
 use crate::connect::connection::Connection;
 use crate::outcome::deferral_for_panic;
@@ -36,7 +36,7 @@ impl ConnectionWorker {
         work: DeliveryItem,
         preparation: Option<Box<Preparation>>,
         used: bool,
-    ) -> Option<bool> {
+    ) -> ConnectionState {
         let (item, outcomes) = (work.item, self.context.outcomes.clone());
         let transaction = self.run_transaction(connection, work, preparation, used);
         let over = outcomes.catch_panic(item, transaction);
@@ -48,7 +48,7 @@ impl ConnectionWorker {
             ] {
                 kept.take_if(|(work, _)| work.item == item);
             }
-            Some(used)
+            ConnectionState::Ended { used }
         })
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lease::AttemptStopReason;
 
-use super::{ConnectionEnd, ConnectionWorker, quit_and_wait_for_close};
+use super::{ConnectionEnd, ConnectionState, ConnectionWorker, quit_and_wait_for_close};
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::connect::connection::{Connection, SmtpSessionEvent};
@@ -65,11 +65,11 @@ impl ConnectionWorker {
                 };
             };
             connection.may_take_item_early = sent + 1 < max_messages;
-            let connection_ended = self
+            let state = self
                 .send_item_on_connection(&mut connection, work, preparation, sent > 0)
                 .await;
             let has_others = route.hops.len() > at + 1;
-            if connection_ended.is_some() || has_others && self.next_host_item.is_some() {
+            if state != ConnectionState::Usable || has_others && self.next_host_item.is_some() {
                 self.give_back_next_item();
             }
             if let Some((work, results)) = self.next_host_item.take() {
@@ -78,7 +78,7 @@ impl ConnectionWorker {
                 {
                     // Close this connection first, so that trying the other hosts stays within the
                     // connection limit and leaves no transaction open.
-                    if connection_ended.is_none() {
+                    if state == ConnectionState::Usable {
                         quit_and_wait_for_close(connection).await;
                     } else {
                         drop(connection);
@@ -88,7 +88,7 @@ impl ConnectionWorker {
                 }
                 Box::pin(self.try_other_hosts(work, results, route, at)).await;
             }
-            if let Some(used) = connection_ended {
+            if let ConnectionState::Ended { used } = state {
                 return ConnectionEnd::Broken { used };
             }
             if self.is_throttled {
