@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use test_support::smtp_server::{ServerAction, SmtpServer, Step, reply_with};
+use tokio::net::TcpListener;
 
 use crate::world::{EdgeFixture, catalog};
 
@@ -60,41 +60,29 @@ async fn unlisted_recipient_is_rejected_at_rcpt() {
 
 /// Starts a mail server that knows `ann` and records the commands it receives. `busy` gets 450,
 /// `list` rejects the null sender, and `slow` never gets a reply.
-async fn start_fake_mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+async fn start_mail_server() -> (SmtpServer, Arc<Mutex<Vec<String>>>) {
     let commands = Arc::new(Mutex::new(Vec::new()));
     let recorded = commands.clone();
-    tokio::spawn(async move {
-        while let Ok((socket, _)) = listener.accept().await {
-            recorded.lock().push("connected".to_owned());
-            tokio::spawn(serve_smtp_session(socket, recorded.clone()));
+    let script = move |step: &Step| {
+        if !step.line.is_empty() {
+            recorded.lock().push(step.line.to_owned());
         }
-    });
-    (address, commands)
-}
-
-async fn serve_smtp_session(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
-    let mut socket = BufReader::new(socket);
-    socket.write_all(b"220 target.test\r\n").await.unwrap();
-    let mut line = String::new();
-    while matches!(socket.read_line(&mut line).await, Ok(read) if read > 0) {
-        let command = std::mem::take(&mut line).trim_end().to_owned();
-        let reply = match command.as_str() {
-            "EHLO mx.test" | "LHLO mx.test" => "250-target.test\r\n250 PIPELINING",
-            "MAIL FROM:<>" | "RSET" | "RCPT TO:<ann@shop.example>" => "250 ok",
-            "RCPT TO:<busy@shop.example>" => "450 4.2.1 try later",
-            "RCPT TO:<list@shop.example>" => "550 5.7.1 no bounces here",
-            "RCPT TO:<slow@shop.example>" => return std::future::pending().await,
-            "QUIT" => "221 bye",
-            _ => "550 5.1.1 nobody is called so",
-        };
-        commands.lock().push(command);
-        socket
-            .write_all(format!("{reply}\r\n").as_bytes())
-            .await
-            .unwrap();
-    }
+        match step.line {
+            "" | "EHLO mx.test" | "LHLO mx.test" | "MAIL FROM:<>" | "RSET" | "QUIT" => {
+                ServerAction::Normal
+            }
+            "RCPT TO:<ann@shop.example>" => ServerAction::Normal,
+            "RCPT TO:<busy@shop.example>" => reply_with("450 4.2.1 try later"),
+            "RCPT TO:<list@shop.example>" => reply_with("550 5.7.1 no bounces here"),
+            "RCPT TO:<slow@shop.example>" => ServerAction::Hang,
+            _ => reply_with("550 5.1.1 nobody is called so"),
+        }
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    (
+        SmtpServer::builder().script(script).spawn(listener),
+        commands,
+    )
 }
 
 /// Starts an edge whose domain verifies recipients with the server at `target`.
@@ -139,18 +127,19 @@ const RCPT_OK_REPLY: &str = "250 2.1.5 recipient ok";
 
 #[tokio::test]
 async fn lmtp_target_is_greeted_with_lhlo() {
-    let (target, commands) = start_fake_mail_server().await;
+    let (target, commands) = start_mail_server().await;
     let world =
-        start_call_forward_edge_with_protocol("LMTP", target, Duration::from_secs(30)).await;
+        start_call_forward_edge_with_protocol("LMTP", target.address, Duration::from_secs(30))
+            .await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     assert_eq!(rcpt_reply_for_local_part(&world, "eve").await, refused);
-    assert_eq!(commands.lock()[1], "LHLO mx.test");
+    assert_eq!(commands.lock()[0], "LHLO mx.test");
 }
 
 #[tokio::test]
 async fn call_forward_results_are_applied_and_cached() {
-    let (target, commands) = start_fake_mail_server().await;
-    let world = start_call_forward_edge(target, Duration::from_secs(30)).await;
+    let (target, commands) = start_mail_server().await;
+    let world = start_call_forward_edge(target.address, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     for (local, reply) in [
         ("ann", RCPT_OK_REPLY),
@@ -187,8 +176,7 @@ async fn call_forward_results_are_applied_and_cached() {
     assert!(!commands.contains(&"DATA".to_owned()), "{commands:?}");
     // A check may start before the pooled connection is ready, so more than one connection is
     // allowed.
-    let connections = commands.iter().filter(|line| *line == "connected").count();
-    assert!(connections < names.len(), "{commands:?}");
+    assert!(target.connection_count() < names.len(), "{commands:?}");
 }
 
 #[tokio::test]
@@ -200,8 +188,8 @@ async fn unreachable_or_slow_target_accepts_recipients() {
         RCPT_OK_REPLY
     );
 
-    let (target, commands) = start_fake_mail_server().await;
-    let world = start_call_forward_edge(target, Duration::from_millis(300)).await;
+    let (target, commands) = start_mail_server().await;
+    let world = start_call_forward_edge(target.address, Duration::from_millis(300)).await;
     assert_eq!(
         rcpt_reply_for_local_part(&world, "slow").await,
         RCPT_OK_REPLY

@@ -3,9 +3,21 @@
 use std::time::{Duration, Instant};
 
 use proto::v1::Verdict;
+use test_support::smtp_server::{Builder, SmtpServer};
+use tokio::net::TcpListener;
 
 use crate::support::remote::{ServerAction, reply_with};
 use crate::support::{TestEnv, eventually};
+
+/// Starts a server as the only MX host of `d.test`.
+async fn start_only_host(env: &mut TestEnv, server: Builder) -> SmtpServer {
+    env.set_mx("d.test", &[(10, "mx.d.test")]);
+    server.spawn(
+        TcpListener::bind(env.allocate_address("mx.d.test"))
+            .await
+            .unwrap(),
+    )
+}
 
 /// A flooding host must not be read and buffered until the write timeout.
 #[tokio::test]
@@ -107,10 +119,7 @@ async fn item_arriving_at_idle_timeout_is_not_delayed() {
 #[tokio::test]
 async fn broken_pipelining_falls_back_to_single_commands() {
     let mut env = TestEnv::new().await;
-    let remote = env
-        .start_mx_host("d.test", |_, _| ServerAction::Normal)
-        .await;
-    remote.state.lock().drops_pipelined = true;
+    let remote = start_only_host(&mut env, SmtpServer::builder().drop_pipelined_commands()).await;
     let node = env.start_node(env.node_config()).await;
     for name in ["a", "b"] {
         let id = env.queue.append("d.test", &[name], "x\r\n");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto::v1::Verdict::{Deferred, Delivered, Failed};
 
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 use crate::support::{TEST_TIMEOUT, TestEnv, eventually, verdicts};
 
 const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\nx\r\n";
@@ -22,7 +22,7 @@ async fn env_with_smart_hosts(smart_hosts: &str) -> TestEnv {
 }
 
 /// Returns the concatenated recipient local parts of each transaction that `remote` accepted.
-fn recipients_per_transaction(remote: &FakeSmtpServer) -> Vec<String> {
+fn recipients_per_transaction(remote: &ScriptedHost) -> Vec<String> {
     let taken = remote.accepted_messages();
     let each = taken.iter().map(|one| one.to.concat());
     each.map(|to| to.replace("@d.test", "")).collect()

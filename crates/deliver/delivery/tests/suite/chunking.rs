@@ -3,12 +3,12 @@
 use proto::v1::Verdict;
 
 use crate::support::TestEnv;
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 
 const MESSAGE_WITH_LEADING_DOTS: &str = "Subject: x\r\n\r\n.\r\n..body\r\n";
 
 /// Starts `a.test`, which advertises CHUNKING and performs `at_bdat` on each BDAT.
-async fn start_chunking_host(env: &mut TestEnv, at_bdat: ServerAction) -> FakeSmtpServer {
+async fn start_chunking_host(env: &mut TestEnv, at_bdat: ServerAction) -> ScriptedHost {
     let script = move |verb: &str, _| match verb {
         "EHLO" => reply_with("250-remote.test\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 8BITMIME"),
         "BDAT" => at_bdat.clone(),

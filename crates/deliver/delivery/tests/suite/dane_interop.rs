@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use crate::dane::{DaneCase, config_with_dane_enabled, dane_cases};
 use crate::support::TEST_TIMEOUT;
 use crate::support::policies::{ExpectedDelivery, TlsPolicyEnv};
-use crate::support::remote::FakeSmtpServer;
+use crate::support::remote::ScriptedHost;
 
 /// Address of the validating resolver. It listens on port 53 because `posttls-finger` uses only the
 /// name server in `/etc/resolv.conf`, which cannot specify a port.
@@ -22,7 +22,7 @@ const KNOT_ADDRESS: &str = "127.0.53.2";
 const DNSSEC_BOGUS_ZONE: &str = "_tcp.mx-bogus.signed.test";
 
 /// Returns the zone file for `name`, with the MX, A and TLSA records of the test cases.
-fn build_zone_file(name: &str, all: &[(DaneCase, FakeSmtpServer)], port: u16) -> String {
+fn build_zone_file(name: &str, all: &[(DaneCase, ScriptedHost)], port: u16) -> String {
     let mut text = format!(
         "$ORIGIN {name}.\n$TTL 60\n@ SOA ns hostmaster 1 3600 600 86400 60\n@ NS ns\nns A {KNOT_ADDRESS}\n"
     );
@@ -69,11 +69,7 @@ async fn run_command(dir: &Path, program: &str, arguments: &[&str]) -> String {
 }
 
 /// Starts knot and unbound. Both are killed when the returned handles are dropped.
-async fn start_name_servers(
-    dir: &Path,
-    all: &[(DaneCase, FakeSmtpServer)],
-    port: u16,
-) -> [Child; 2] {
+async fn start_name_servers(dir: &Path, all: &[(DaneCase, ScriptedHost)], port: u16) -> [Child; 2] {
     let write = |name: &str, text: String| std::fs::write(dir.join(name), text).unwrap();
     let start = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use delivery::{MissingKeyPolicy, SigningKey, SigningKeys};
 use proto::v1::Verdict;
 use rand::{RngExt, SeedableRng};
+use test_support::log::LogCapture;
 
 use crate::support::TestEnv;
-use crate::support::log::LogCapture;
 use crate::support::remote::{AcceptedMessage, ServerAction, reply_with};
 
 const DKIM_SIGNATURE_PREFIX: &[u8] = b"DKIM-Signature: ";
@@ -193,7 +193,7 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
 async fn a_missing_signature_is_logged_with_its_reason() {
     let mut env = TestEnv::new().await;
     env.keys = sample_signing_keys();
-    let (lines, _log) = LogCapture::start_capturing();
+    let lines = LogCapture::start();
     env.start_mx_host("a.test", accept_all_commands).await;
     let append = |from: &str, attempts, has_principal| {
         let text = format!("{from}Subject: x\r\n\r\nx\r\n");
@@ -218,7 +218,7 @@ async fn a_missing_signature_is_logged_with_its_reason() {
         env.queue.wait_for_results(id, 0).await;
     }
     node.shut_down().await;
-    let log = lines.captured_text();
+    let log = lines.text();
     let unsigned_lines = log
         .lines()
         .filter(|line| line.contains("without a DKIM signature"));

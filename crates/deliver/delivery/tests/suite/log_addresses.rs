@@ -1,9 +1,9 @@
 //! Tests that addresses in next hops' replies are redacted from the log.
 
 use message::AddressDetail;
+use test_support::log::LogCapture;
 
 use crate::support::TestEnv;
-use crate::support::log::LogCapture;
 use crate::support::remote::{ServerAction, reply_with};
 
 /// Addresses in a host's reply must be redacted both in the warning about the rejection and in the
@@ -11,7 +11,7 @@ use crate::support::remote::{ServerAction, reply_with};
 #[tokio::test]
 async fn addresses_are_redacted_from_all_log_lines() {
     let mut env = TestEnv::new().await;
-    let (lines, _log) = LogCapture::start_capturing();
+    let lines = LogCapture::start();
     let refuse = |verb: &str, _: usize| match verb {
         "RCPT" => reply_with("554 5.7.1 <bob@d.test>: your IP is blocked, write to bob yourself"),
         _ => ServerAction::Normal,
@@ -23,7 +23,7 @@ async fn addresses_are_redacted_from_all_log_lines() {
     let id = env.queue.append("d.test", &["bob"], "x\r\n");
     env.queue.wait_for_results(id, 0).await;
     node.shut_down().await;
-    let log = lines.captured_text();
+    let log = lines.text();
     let redacted = "<*>: your IP is blocked, write to * yourself";
     assert_eq!(log.matches(redacted).count(), 2, "{log}");
     assert!(!log.contains("bob"), "{log}");

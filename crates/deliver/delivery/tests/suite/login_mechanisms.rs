@@ -32,7 +32,7 @@ async fn last_successful_mechanism_is_tried_first() {
             ..FakeAuthConfig::new(ADVERTISED_SASL_MECHANISMS, [("relay", password)])
         };
         hosts.set_secret("hoster", "relay", password);
-        let is_closed = || (remote.state.lock().open == 0).then_some(());
+        let is_closed = || (remote.record().open == 0).then_some(());
         eventually("no connection is open", is_closed).await;
         let id = hosts.env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
         let result = hosts.wait_for_first_recipient_result(id, 0).await;

@@ -6,7 +6,7 @@ use proto::v1::{RecipientResult, Verdict};
 use sasl::Mechanism;
 
 use crate::support::login::FakeAuthConfig;
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 use crate::support::tokens::FakeTokenEndpoint;
 use crate::support::{RunningNode, SelfSignedCert, TestEnv, eventually};
 
@@ -46,7 +46,7 @@ impl SmartHostFixture {
         name: &str,
         accounts: FakeAuthConfig,
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-    ) -> FakeSmtpServer {
+    ) -> ScriptedHost {
         let remote = self
             .env
             .start_tls_host(name, &self.certificate, script)
@@ -205,7 +205,7 @@ async fn changed_secret_closes_open_connections() {
     remote.state.lock().accounts = new;
     hosts.set_secret("ses", "relay", "new");
     eventually("an idle connection ends", || {
-        (remote.state.lock().open == 0).then_some(())
+        (remote.record().open == 0).then_some(())
     })
     .await;
     let id = hosts.env.queue.append("d.test", &["b"], SAMPLE_MESSAGE);
@@ -363,7 +363,7 @@ spec: {{access: {{privateTokenEndpoints: {private}}}}}
 
 pub async fn oauth_fixture(
     script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-) -> (SmartHostFixture, FakeTokenEndpoint, FakeSmtpServer) {
+) -> (SmartHostFixture, FakeTokenEndpoint, ScriptedHost) {
     let mut hosts = SmartHostFixture::new().await;
     let endpoint = FakeTokenEndpoint::start(&hosts.certificate).await;
     let loopback = dns::AddressAnswer::Found(vec!["127.0.0.1".parse().unwrap()]);
@@ -510,7 +510,7 @@ async fn fixed_sender_replaces_envelope_and_from() {
 async fn rate_limited_host_with_mail(
     limits: &str,
     messages: usize,
-) -> (SmartHostFixture, FakeSmtpServer) {
+) -> (SmartHostFixture, ScriptedHost) {
     let mut hosts = SmartHostFixture::new().await;
     let auth = "auth: {secretName: ses}";
     let text = TENANT_MANIFESTS.replace("PORT", &hosts.env.free_loopback_port.to_string());
@@ -558,7 +558,7 @@ async fn smart_host_rate_limit_is_enforced() {
     .await;
     // At 6,000 messages per minute, messages start 10 ms apart, so check the total time.
     assert!(begun.elapsed() >= std::time::Duration::from_millis(10 * (MESSAGE_COUNT as u64 - 5)));
-    assert!(remote.state.lock().peak_connections <= 2);
+    assert!(remote.record().peak_open <= 2);
     node.shut_down().await;
     assert_eq!(remote.accepted_messages().len(), MESSAGE_COUNT);
 }

@@ -7,7 +7,7 @@ use dns::AddressAnswer;
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 
 /// Creates MX records for `domain`, with `mx0` most preferred. Returns the host names.
 fn create_mx_records(env: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
@@ -23,7 +23,7 @@ async fn start_bad_hosts_and_last_good_host(
     names: &[String],
     verb: &'static str,
     action: ServerAction,
-) -> [FakeSmtpServer; 2] {
+) -> [ScriptedHost; 2] {
     let (last, names) = names.split_last().unwrap();
     let script = move |at: &str, _: usize| {
         if at == verb {

@@ -8,7 +8,7 @@ use resource::MtaSts;
 use crate::support::chains::TestCa;
 use crate::support::policies::ExpectedDelivery::{Clear, DeliveredOverTls, Waits};
 use crate::support::policies::{TlsPolicyEnv, http_ok_response, mta_sts_policy_text};
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 
 const STS_ERROR_PREFIX: &str = "the domain's MTA-STS policy forbids delivery to this host: ";
 const ENFORCED_TLS_DESCRIPTION: &str = "certificate checked, MTA-STS enforce";
@@ -156,8 +156,7 @@ async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
         };
         let acceptor = Some(env.ca.issue(&host).tls_acceptor());
         let remote =
-            FakeSmtpServer::start_with_tls(env.base.allocate_address(&host), acceptor, script)
-                .await;
+            ScriptedHost::start_with_tls(env.base.allocate_address(&host), acceptor, script).await;
         let result = env.send_and_get_result(&domain).await;
         assert_eq!(
             result.verdict(),
@@ -215,7 +214,7 @@ async fn ip_certificate_is_rejected_for_invalid_host_name() {
     let address = env.base.allocate_address("mx-.a.test");
     let acceptor = env.ca.issue(&address.ip().to_string()).tls_acceptor();
     let remote =
-        FakeSmtpServer::start_with_tls(address, Some(acceptor), |_, _| ServerAction::Normal).await;
+        ScriptedHost::start_with_tls(address, Some(acceptor), |_, _| ServerAction::Normal).await;
     let node = env.base.start_node(env.node_config()).await;
     let waits = Waits(
         "4.7.5",

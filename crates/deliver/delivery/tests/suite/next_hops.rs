@@ -266,14 +266,14 @@ async fn connections_are_reused_and_limited() {
     }
     assert_eq!(remote.accepted_messages().len(), MESSAGE_COUNT);
     {
-        let seen = remote.state.lock();
-        assert!(seen.peak_connections <= 3, "{}", seen.peak_connections);
+        let seen = remote.record();
+        assert!(seen.peak_open <= 3, "{}", seen.peak_open);
         assert!(
-            seen.connections <= MESSAGE_COUNT / MESSAGES_PER_CONNECTION + 3,
+            seen.peers.len() <= MESSAGE_COUNT / MESSAGES_PER_CONNECTION + 3,
             "{} connections",
-            seen.connections
+            seen.peers.len()
         );
-        let busiest = (0..seen.connections)
+        let busiest = (0..seen.peers.len())
             .map(|c| seen.accepted.iter().filter(|t| t.connection == c).count())
             .max();
         assert!(busiest <= Some(MESSAGES_PER_CONNECTION));

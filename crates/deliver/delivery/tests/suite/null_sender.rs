@@ -3,7 +3,7 @@
 use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
 use crate::support::TestEnv;
-use crate::support::remote::{AcceptedMessage, FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{AcceptedMessage, ScriptedHost, ServerAction, reply_with};
 
 const POOL_AND_DOMAIN_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
@@ -26,7 +26,7 @@ enum MessageOrigin {
     Unauthenticated,
 }
 
-async fn env_with_smart_host() -> (TestEnv, FakeSmtpServer) {
+async fn env_with_smart_host() -> (TestEnv, ScriptedHost) {
     let mut env = TestEnv::new().await;
     env.load_manifests(POOL_AND_DOMAIN_YAML);
     let remote = env
@@ -37,14 +37,13 @@ async fn env_with_smart_host() -> (TestEnv, FakeSmtpServer) {
 
 /// Makes the host send `reply` at `step`, for the null sender only or for all senders.
 fn set_rejection_rule(
-    remote: &FakeSmtpServer,
+    remote: &ScriptedHost,
     step: &'static str,
     reply: &'static str,
     only_null: bool,
 ) {
-    let mut seen = remote.state.lock();
-    seen.verbs.clear();
-    seen.rules = Some(Box::new(move |verb: &str, taken: &AcceptedMessage| {
+    remote.record().step_counts.clear();
+    remote.state.lock().rules = Some(Box::new(move |verb: &str, taken: &AcceptedMessage| {
         (verb == step && (taken.from.is_empty() || !only_null)).then_some(reply)
     }));
 }

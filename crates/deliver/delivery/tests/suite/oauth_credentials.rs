@@ -6,7 +6,7 @@ use resource::seal::CertificateBody;
 
 use crate::logins::{SAMPLE_MESSAGE, SmartHostFixture, oauth_fixture, oauth_manifests};
 use crate::support::eventually;
-use crate::support::remote::{FakeSmtpServer, ServerAction};
+use crate::support::remote::{ScriptedHost, ServerAction};
 use crate::support::tokens::FakeTokenEndpoint;
 
 const ASSERTION_FORM_PREFIX: &str = "grant_type=client_credentials&client_id=postroad&client_assertion_type=\
@@ -16,7 +16,7 @@ const ASSERTION_FORM_PREFIX: &str = "grant_type=client_credentials&client_id=pos
 /// so each message needs a new one.
 async fn fixture_with_credential(
     kind: &str,
-) -> (SmartHostFixture, FakeTokenEndpoint, FakeSmtpServer) {
+) -> (SmartHostFixture, FakeTokenEndpoint, ScriptedHost) {
     let (mut hosts, endpoint, remote) = oauth_fixture(|_, _| ServerAction::Normal).await;
     let text = oauth_manifests(&hosts, &endpoint, true);
     let mut text = text.replace("clientId", &format!("credential: {kind}, clientId"));
@@ -37,12 +37,12 @@ fn set_token_response(endpoint: &FakeTokenEndpoint, more: &str) {
 async fn deliver_and_get_token_request(
     hosts: &SmartHostFixture,
     endpoint: &FakeTokenEndpoint,
-    remote: &FakeSmtpServer,
+    remote: &ScriptedHost,
 ) -> String {
     let id = hosts.env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
     let result = hosts.wait_for_first_recipient_result(id, 0).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    let is_closed = || (remote.state.lock().open == 0).then_some(());
+    let is_closed = || (remote.record().open == 0).then_some(());
     eventually("the connection with the expired token closes", is_closed).await;
     endpoint.request_bodies().pop().unwrap()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto::v1::Verdict::{Deferred, Delivered, Failed};
 
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ServerAction, reply_with};
 use crate::support::{TestEnv, eventually, verdicts};
 
 const SAMPLE_MESSAGE: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
@@ -33,11 +33,6 @@ fn accept_all_commands(_: &str, _: usize) -> ServerAction {
     ServerAction::Normal
 }
 
-fn count_commands(remote: &FakeSmtpServer, verb: &str) -> usize {
-    let seen = remote.state.lock();
-    seen.verbs.iter().filter(|command| *command == verb).count()
-}
-
 #[tokio::test]
 async fn domains_with_the_same_hosts_share_a_connection() {
     let mut env = TestEnv::new().await;
@@ -51,7 +46,7 @@ async fn domains_with_the_same_hosts_share_a_connection() {
             [Delivered]
         );
     }
-    assert_eq!(host.state.lock().connections, 1);
+    assert_eq!(host.connection_count(), 1);
     node.shut_down().await;
 }
 
@@ -93,12 +88,9 @@ async fn provider_connection_limit_is_shared_by_its_hosts() {
             verdicts(&env.queue.wait_for_results(id, 0).await),
             [Delivered]
         );
-        assert_eq!(other.state.lock().open, 0);
+        assert_eq!(other.record().open, 0);
     }
-    assert_eq!(
-        (count_commands(&one, "QUIT"), count_commands(&two, "QUIT")),
-        (1, 1)
-    );
+    assert_eq!((one.step_count("QUIT"), two.step_count("QUIT")), (1, 1));
     node.shut_down().await;
 }
 
@@ -142,7 +134,7 @@ async fn throttling_reply_pauses_all_sites_of_provider() {
         verdicts(&env.queue.wait_for_results(id, 0).await),
         [Delivered]
     );
-    assert_eq!(two.state.lock().connections, 0);
+    assert_eq!(two.connection_count(), 0);
     node.shut_down().await;
 }
 
@@ -286,10 +278,7 @@ async fn deferral_tries_two_hosts_then_all_on_later_attempts() {
         verdicts(&env.queue.wait_for_results(id, 0).await),
         [Deferred]
     );
-    assert_eq!(
-        (count_commands(&two, "RCPT"), count_commands(&three, "RCPT")),
-        (1, 0)
-    );
+    assert_eq!((two.step_count("RCPT"), three.step_count("RCPT")), (1, 0));
     let id = env
         .queue
         .append_customized("d.test", &["x"], SAMPLE_MESSAGE, |handout| {

@@ -9,7 +9,7 @@ use mail_auth::common::verify::DomainKey;
 use proto::v1::{HandoutMessage, Verdict};
 
 use crate::forms::{assert_valid_dkim_and_strip, base64};
-use crate::support::remote::{AcceptedMessage, FakeSmtpServer, ServerAction};
+use crate::support::remote::{AcceptedMessage, ScriptedHost, ServerAction};
 use crate::support::{TestEnv, verdicts};
 
 /// The SMTP step at which a server rejects a message, and its reply.
@@ -129,7 +129,7 @@ impl ProviderRules {
         self,
         settings: &str,
         keys: &Arc<SigningKeys>,
-    ) -> (TestEnv, FakeSmtpServer) {
+    ) -> (TestEnv, ScriptedHost) {
         let mut env = TestEnv::new().await;
         env.keys = keys.clone();
         // Disable the preset's rate limit. At Exchange Online's rate, each transaction would wait
@@ -178,7 +178,7 @@ fn sample_signing_keys() -> (Arc<SigningKeys>, DomainKey) {
 /// Sends a message to one recipient and returns what the provider accepted.
 async fn deliver_and_get_accepted(
     env: &TestEnv,
-    remote: &FakeSmtpServer,
+    remote: &ScriptedHost,
     text: &str,
     change: impl FnOnce(&mut HandoutMessage),
 ) -> AcceptedMessage {

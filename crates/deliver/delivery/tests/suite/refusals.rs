@@ -6,7 +6,7 @@ use std::time::Duration;
 use message::Ulid;
 use proto::v1::{RecipientResult, Verdict};
 
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// Routes `d.test` to a configured target.
@@ -214,7 +214,7 @@ async fn check_connection_limited_host(full_at_mail: bool) {
         );
     }
     assert_eq!(remote.accepted_messages().len(), MESSAGE_COUNT);
-    let refused = remote.state.lock().rejected_connections;
+    let refused = remote.state.lock().excess_connections.len();
     assert!((1..30).contains(&refused), "{refused} connections too many");
     assert!(env.queue.state.lock().busy.is_empty());
     node.shut_down().await;
@@ -300,7 +300,7 @@ async fn ipv6_rejection_falls_back_to_ipv4() {
         }
         _ => ServerAction::Normal,
     };
-    let remote = FakeSmtpServer::start(six, script).await;
+    let remote = ScriptedHost::start(six, script).await;
     let node = env.start_node(env.node_config()).await;
     for (number, (line, verdict)) in IPV6_REPLIES_AND_VERDICTS.into_iter().enumerate() {
         let domain = format!("d{number}.test");

@@ -13,7 +13,7 @@ use crate::support::policies::ExpectedDelivery::{Clear, DeliveredOverTls, Waits}
 use crate::support::policies::{
     SAMPLE_MESSAGE, TlsPolicyEnv, http_ok_response, mta_sts_policy_text,
 };
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -325,7 +325,7 @@ async fn starttls_downgrade_is_noted_in_result() {
     };
     env.base.set_mx("a.test", &[(10, "mx.a.test")]);
     let address = env.base.allocate_address("mx.a.test");
-    FakeSmtpServer::start_with_tls(address, Some(chain.tls_acceptor()), script).await;
+    ScriptedHost::start_with_tls(address, Some(chain.tls_acceptor()), script).await;
     let mut config = env.node_config();
     config.settings.as_mut().unwrap().messages_per_connection = 1;
     let node = env.base.start_node(config).await;

@@ -10,14 +10,14 @@ use message::Ulid;
 use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
 use crate::pacing::load_pacing_config;
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 use crate::support::{RunningNode, TEST_TIMEOUT, TestEnv, eventually, verdicts};
 
 const MESSAGES: usize = 4;
 
 struct Backlog {
     env: TestEnv,
-    remote: FakeSmtpServer,
+    remote: ScriptedHost,
     node: RunningNode,
     ids: Vec<Ulid>,
 }
@@ -102,8 +102,8 @@ impl Backlog {
 
     /// Returns the number of connections, and of messages that a command followed directly.
     fn connections_and_envelopes_ahead(&self) -> (usize, usize) {
-        let state = self.remote.state.lock();
-        (state.connections, state.commands_behind_content)
+        let ahead = self.remote.state.lock().commands_behind_content;
+        (self.remote.connection_count(), ahead)
     }
 
     async fn wait_for_second_dot(&self) {
@@ -386,7 +386,7 @@ async fn held_item_gets_no_content_after_its_envelope() {
     // This message follows the withdrawal on the lease stream, so the node has then seen both.
     let other = backlog.send_to_other_host(ServerAction::Normal).await;
     assert_eq!(other, Delivered);
-    backlog.remote.proceed.notify_one();
+    backlog.remote.proceed();
     backlog.wait_for_release(2).await;
     backlog.env.queue.wait_for_results(backlog.ids[3], 0).await;
     let accepted = backlog.remote.accepted_messages().into_iter();
@@ -407,7 +407,7 @@ async fn paused_item_gets_no_content_after_its_envelope() {
         let busy = reply_with("451 4.7.0 busy");
         assert_eq!(backlog.send_to_other_host(busy).await, Deferred);
         backlog.wait_for_release(3).await;
-        backlog.remote.proceed.notify_one();
+        backlog.remote.proceed();
         backlog.wait_for_release(2).await;
         let results = backlog.env.queue.wait_for_results(backlog.ids[1], 0).await;
         assert_eq!(verdicts(&results), [Delivered], "{action}");

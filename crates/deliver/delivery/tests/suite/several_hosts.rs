@@ -3,7 +3,7 @@
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 
 /// Starts one MX host of `domain` per entry of `scripts`, in order of preference. Each host
 /// performs the entry's action at the entry's SMTP command.
@@ -11,7 +11,7 @@ async fn start_mx_hosts(
     env: &mut TestEnv,
     domain: &str,
     scripts: &[(&'static str, ServerAction)],
-) -> Vec<FakeSmtpServer> {
+) -> Vec<ScriptedHost> {
     let names: Vec<_> = (0..scripts.len())
         .map(|n| format!("mx{n}.{domain}"))
         .collect();
@@ -188,7 +188,7 @@ async fn start_host_with_two_addresses(
     env: &mut TestEnv,
     host: &str,
     script: impl Fn(&str, usize) -> ServerAction + Clone + Send + Sync + 'static,
-) -> [FakeSmtpServer; 2] {
+) -> [ScriptedHost; 2] {
     let both = [
         env.start_host(host, script.clone()).await,
         env.start_host(host, script).await,

@@ -8,7 +8,7 @@ use proto::v1::Verdict::{Deferred, Delivered, Failed};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
+use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
 use crate::support::{TestEnv, eventually, verdicts};
 
 const MESSAGE: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
@@ -70,8 +70,8 @@ fn assert_all_delivered_from(results: &[RecipientResult], source: &str) {
     }
 }
 
-fn peer_names(host: &FakeSmtpServer) -> Vec<String> {
-    let mut peers = Vec::from_iter(host.state.lock().peers.iter().map(IpAddr::to_string));
+fn peer_names(host: &ScriptedHost) -> Vec<String> {
+    let mut peers = Vec::from_iter(host.record().peers.iter().map(IpAddr::to_string));
     peers.sort();
     peers.dedup();
     peers

@@ -160,7 +160,7 @@ async fn next_hop_networks_exempts_only_pool_smart_hosts() {
         assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
         if verdict == Deferred {
             assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
-            assert_eq!(server.state.lock().connections, 0);
+            assert_eq!(server.connection_count(), 0);
         }
         node.shut_down().await;
     }

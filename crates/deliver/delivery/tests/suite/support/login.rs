@@ -2,12 +2,9 @@
 
 use std::collections::HashMap;
 
-use parking_lot::Mutex;
 use sasl::server::{CredentialCheck, Exchange, ExchangeStep};
 use sasl::{Mechanism, SALT_BYTES, ScramVerifier, line};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
-
-use super::remote::FakeSmtpState;
+use test_support::smtp_server::{ServerAction, Step, reply_with};
 
 #[derive(Default)]
 pub struct FakeAuthConfig {
@@ -19,6 +16,14 @@ pub struct FakeAuthConfig {
     pub secrets: HashMap<&'static str, String>,
     /// Each login attempt: username, mechanism and success.
     pub attempts: Vec<(String, Mechanism, bool)>,
+    /// The unfinished logins, by connection.
+    pub logins: HashMap<usize, Login>,
+}
+
+pub struct Login {
+    mechanism: Mechanism,
+    exchange: Exchange,
+    username: String,
 }
 
 impl FakeAuthConfig {
@@ -28,20 +33,20 @@ impl FakeAuthConfig {
     ) -> FakeAuthConfig {
         FakeAuthConfig {
             mechanisms,
-            unusable: None,
             secrets: accounts
                 .map(|(authenticated_user, secret)| (authenticated_user, secret.to_owned()))
                 .into(),
-            attempts: Vec::new(),
+            ..FakeAuthConfig::default()
         }
     }
 
-    /// Returns the AUTH line of the EHLO reply.
-    pub fn ehlo_auth_line(&self) -> String {
-        match self.mechanisms {
-            "" => String::new(),
-            mechanisms => format!("250-AUTH {mechanisms}\r\n"),
+    /// Adds the AUTH line to an EHLO reply that does not offer STARTTLS.
+    pub fn advertise_in(&self, reply: &str) -> ServerAction {
+        if self.mechanisms.is_empty() || reply.contains("STARTTLS") {
+            return ServerAction::Normal;
         }
+        let line = format!("\r\n250-AUTH {}\r\n", self.mechanisms);
+        reply_with(&reply.replacen("\r\n", &line, 1))
     }
 
     fn accepts_login(&self, login: &CredentialCheck) -> bool {
@@ -56,60 +61,65 @@ impl FakeAuthConfig {
             CredentialCheck::Verifiers { .. } => false,
         }
     }
-}
 
-/// Runs the exchange after `AUTH`. Returns the username, or an empty string if rejected.
-pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
-    seen: &Mutex<FakeSmtpState>,
-    command: &str,
-    socket: &mut BufReader<S>,
-) -> Option<String> {
-    let mut words = command.split(' ').skip(1);
-    let mechanism = Mechanism::parse(words.next()?)?;
-    let mut exchange = Exchange::new(mechanism);
-    let mut step = match words.next() {
-        Some(initial) => exchange.handle_response(&line::decode(initial)?).ok()?,
-        None => ExchangeStep::Challenge(exchange.initial_challenge()),
-    };
-    let mut authenticated_user = String::new();
-    loop {
-        step = match step {
-            ExchangeStep::Challenge(bytes) => {
-                let challenge = format!("334 {}\r\n", line::encode(&bytes).expose());
-                socket.write_all(challenge.as_bytes()).await.ok()?;
-                let mut response = String::new();
-                socket.read_line(&mut response).await.ok()?;
-                exchange.handle_response(&line::decode(&response)?).ok()?
-            }
-            ExchangeStep::Ask(CredentialCheck::Verifiers { username }) => {
-                let seen = seen.lock();
-                let password = seen.accounts.secrets.get(username.as_str()).cloned();
-                let verifier =
-                    ScramVerifier::from_password(&password.unwrap_or_default(), [7; SALT_BYTES]);
-                exchange.provide_verifiers(vec![verifier], "r3mote")
-            }
-            ExchangeStep::Ask(login) => {
-                let accounts = &mut seen.lock().accounts;
-                let good = accounts.accepts_login(&login) && accounts.unusable != Some(mechanism);
-                authenticated_user = login.username().to_owned();
-                accounts
-                    .attempts
-                    .push((authenticated_user.clone(), mechanism, good));
-                if good {
-                    exchange.accept_login()
-                } else {
-                    exchange.reject_login()
-                }
-            }
-            ExchangeStep::Accepted => {
-                socket.write_all(b"235 2.7.0 welcome\r\n").await.ok()?;
-                return Some(authenticated_user);
-            }
-            ExchangeStep::Refused => {
-                let line = b"535 5.7.8 authentication failed\r\n";
-                socket.write_all(line).await.ok()?;
-                return Some(String::new());
+    /// Answers AUTH or a response to a challenge. Disconnects if it is malformed.
+    pub fn authenticate(&mut self, step: &Step) -> ServerAction {
+        self.advance_login(step).unwrap_or(ServerAction::Disconnect)
+    }
+
+    fn advance_login(&mut self, step: &Step) -> Option<ServerAction> {
+        let connection = step.message.connection;
+        let (mut login, response) = match self.logins.remove(&connection) {
+            Some(login) => (login, Some(step.line)),
+            None => {
+                let mut words = step.line.split(' ').skip(1);
+                let mechanism = Mechanism::parse(words.next()?)?;
+                let login = Login {
+                    mechanism,
+                    exchange: Exchange::new(mechanism),
+                    username: String::new(),
+                };
+                (login, words.next())
             }
         };
+        let exchange = &mut login.exchange;
+        let mut next = match response {
+            Some(response) => exchange.handle_response(&line::decode(response)?).ok()?,
+            None => ExchangeStep::Challenge(exchange.initial_challenge()),
+        };
+        loop {
+            next = match next {
+                ExchangeStep::Challenge(bytes) => {
+                    self.logins.insert(connection, login);
+                    return Some(reply_with(&format!(
+                        "334 {}",
+                        line::encode(&bytes).expose()
+                    )));
+                }
+                ExchangeStep::Ask(CredentialCheck::Verifiers { username }) => {
+                    let password = self.secrets.get(username.as_str()).cloned();
+                    let verifier = ScramVerifier::from_password(
+                        &password.unwrap_or_default(),
+                        [7; SALT_BYTES],
+                    );
+                    exchange.provide_verifiers(vec![verifier], "r3mote")
+                }
+                ExchangeStep::Ask(check) => {
+                    let good = self.accepts_login(&check) && self.unusable != Some(login.mechanism);
+                    login.username = check.username().to_owned();
+                    self.attempts
+                        .push((login.username.clone(), login.mechanism, good));
+                    if good {
+                        exchange.accept_login()
+                    } else {
+                        exchange.reject_login()
+                    }
+                }
+                ExchangeStep::Accepted => return Some(ServerAction::LogIn(login.username)),
+                ExchangeStep::Refused => {
+                    return Some(reply_with("535 5.7.8 authentication failed"));
+                }
+            };
+        }
     }
 }

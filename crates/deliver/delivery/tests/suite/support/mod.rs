@@ -2,7 +2,6 @@
 //! hops and in-memory DNS.
 
 pub mod chains;
-pub mod log;
 pub mod login;
 pub mod policies;
 pub mod queue;
@@ -25,7 +24,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use queue::FakeQueue;
-use remote::{FakeSmtpServer, ServerAction};
+use remote::{ScriptedHost, ServerAction};
 
 /// Timeout for test steps, long enough for any step on a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,10 +56,7 @@ fn free_loopback_port() -> u16 {
 
 impl TestEnv {
     pub async fn new() -> TestEnv {
-        let _ = tracing_subscriber::fmt()
-            .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
-            .with_test_writer()
-            .try_init();
+        test_support::log::init();
         let dir = tempfile::tempdir().unwrap();
         pki::init_ca("mail", &dir.path().join("ca")).unwrap();
         let queue = FakeQueue::start(issue_node_tls(dir.path(), Role::Queue, "1")).await;
@@ -157,9 +153,9 @@ impl TestEnv {
         &mut self,
         host: &str,
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-    ) -> FakeSmtpServer {
+    ) -> ScriptedHost {
         let address = self.allocate_address(host);
-        FakeSmtpServer::start(address, script).await
+        ScriptedHost::start(address, script).await
     }
 
     /// Starts the only MX host of `domain`, offering STARTTLS with this certificate.
@@ -168,7 +164,7 @@ impl TestEnv {
         domain: &str,
         certificate: &SelfSignedCert,
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-    ) -> FakeSmtpServer {
+    ) -> ScriptedHost {
         let host = format!("mx.{domain}");
         self.set_mx(domain, &[(10, &host)]);
         self.start_tls_host(&host, certificate, script).await
@@ -180,9 +176,9 @@ impl TestEnv {
         host: &str,
         certificate: &SelfSignedCert,
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-    ) -> FakeSmtpServer {
+    ) -> ScriptedHost {
         let address = self.allocate_address(host);
-        FakeSmtpServer::start_with_tls(address, Some(certificate.tls_acceptor()), script).await
+        ScriptedHost::start_with_tls(address, Some(certificate.tls_acceptor()), script).await
     }
 
     /// Allocates a loopback address for `host` and adds it to DNS.
@@ -216,7 +212,7 @@ impl TestEnv {
         &mut self,
         domain: &str,
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
-    ) -> FakeSmtpServer {
+    ) -> ScriptedHost {
         let host = format!("mx.{domain}");
         self.set_mx(domain, &[(10, &host)]);
         self.start_host(&host, script).await

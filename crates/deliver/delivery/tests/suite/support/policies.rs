@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::TestEnv;
 use super::chains::{TestCa, TestCertChain};
-use super::remote::{FakeSmtpServer, ServerAction};
+use super::remote::{ScriptedHost, ServerAction};
 
 pub const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\nbody\r\n";
 
@@ -44,7 +44,7 @@ pub enum ExpectedDelivery {
 }
 
 impl ExpectedDelivery {
-    pub fn assert_matches(self, name: &str, result: &RecipientResult, remote: &FakeSmtpServer) {
+    pub fn assert_matches(self, name: &str, result: &RecipientResult, remote: &ScriptedHost) {
         let under_tls: Vec<bool> = remote
             .accepted_messages()
             .iter()
@@ -102,13 +102,9 @@ impl TlsPolicyEnv {
     }
 
     /// Starts a mail server that accepts everything. It offers STARTTLS if given a chain.
-    pub async fn start_host(
-        &mut self,
-        name: &str,
-        chain: Option<&TestCertChain>,
-    ) -> FakeSmtpServer {
+    pub async fn start_host(&mut self, name: &str, chain: Option<&TestCertChain>) -> ScriptedHost {
         let address = self.base.allocate_address(name);
-        FakeSmtpServer::start_with_tls(address, chain.map(TestCertChain::tls_acceptor), |_, _| {
+        ScriptedHost::start_with_tls(address, chain.map(TestCertChain::tls_acceptor), |_, _| {
             ServerAction::Normal
         })
         .await
