@@ -1,6 +1,5 @@
 //! Tests for SMTP AUTH over real sockets and TLS.
 
-use std::io::{Read, Seek};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use edge::{Certificates, Config};
 use resource::AuthUse;
 use sasl::client::{Credentials, Exchange};
 use sasl::{Mechanism, ScramVerifier, line};
+use test_support::log::LogCapture;
 use tokio::runtime::Handle;
 
 use crate::tls::{TlsClient, tls_handshake};
@@ -112,9 +112,7 @@ async fn mail_is_attributed_to_account_for_each_mechanism() {
 
 #[tokio::test]
 async fn login_failure_reason_is_only_logged() {
-    let log = Arc::new(tempfile::tempfile().unwrap());
-    let lines = tracing_subscriber::fmt().with_ansi(false);
-    let _guard = tracing::subscriber::set_default(lines.with_writer(log.clone()).finish());
+    let log = LogCapture::start();
     let world = start_edge_with_account(AuthUse::Optional, "").await;
     for (with, username, password) in [
         (Mechanism::ScramSha256, "ann", "guessed"),
@@ -130,9 +128,7 @@ async fn login_failure_reason_is_only_logged() {
         let right = log_in(&mut client, Mechanism::Plain, "ann", "right").await;
         assert!(right.starts_with("235 "), "{right}");
     }
-    let mut text = String::new();
-    (&*log).rewind().unwrap();
-    (&*log).read_to_string(&mut text).unwrap();
+    let text = log.text();
     for (username, mechanism, reason) in [
         ("ann", "SCRAM-SHA-256", "wrong password"),
         ("ann", "LOGIN", "wrong password"),

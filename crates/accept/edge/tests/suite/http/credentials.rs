@@ -1,11 +1,11 @@
 //! Who may send: keys, signatures, the TLS rule, forwarded addresses and failed attempts.
 
-use std::io::{Read, Seek};
 use std::sync::Arc;
 use std::time::Instant;
 
 use aws_lc_rs::{digest, hmac};
 use edge::Certificates;
+use test_support::log::LogCapture;
 use tokio::net::TcpStream;
 
 use super::*;
@@ -77,16 +77,12 @@ async fn root_path_points_to_the_openapi_document() {
 
 #[tokio::test]
 async fn invalid_key_is_logged_once() {
-    let log = Arc::new(tempfile::tempfile().unwrap());
-    let lines = tracing_subscriber::fmt().with_ansi(false);
-    let _guard = tracing::subscriber::set_default(lines.with_writer(log.clone()).finish());
+    let log = LogCapture::start();
     let world = PLAIN_HTTP.start(|_| {}).await;
     for headers in [bearer(9), String::new()] {
         assert_eq!(exchange(&world, &send_request(&headers)).await.status, 401);
     }
-    let mut text = String::new();
-    (&*log).rewind().unwrap();
-    (&*log).read_to_string(&mut text).unwrap();
+    let text = log.text();
     assert_eq!(text.matches("login failed").count(), 1, "{text}");
     assert!(text.contains("no API key"), "{text}");
     assert!(!text.contains("has the reason"), "{text}");

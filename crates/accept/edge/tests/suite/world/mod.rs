@@ -183,6 +183,7 @@ impl EdgeFixture {
         adjust: impl FnOnce(&mut Config),
         append_deadline: Duration,
     ) -> EdgeFixture {
+        test_support::log::init();
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         pki::init_ca("test", &ca).unwrap();
