@@ -5,27 +5,11 @@ pub mod knot;
 pub mod log;
 pub mod smtp_server;
 pub mod spf_cases;
+mod time;
 
 use std::io::Write;
-use std::time::Duration;
 
-/// The limit on a test's wait for an event. Only a hang reaches it, even on a busy machine.
-pub const DEADLINE: Duration = Duration::from_secs(120);
-
-/// A timeout that no test reaches, because [`DEADLINE`] ends the test first.
-pub const NEVER: Duration = Duration::from_secs(600);
-
-/// Polls `check` until it returns a value. Panics with `what` after [`DEADLINE`].
-pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let until = tokio::time::Instant::now() + DEADLINE;
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(tokio::time::Instant::now() < until, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
+pub use time::{DEADLINE, NEVER, SHORT_TIMEOUT, assert_linear_time, benchmark, eventually};
 
 /// Reports that the calling test is skipped, in whole or in part, because the machine lacks
 /// something, such as root or a program. `reason` names it.

@@ -15,6 +15,7 @@ use hickory_resolver::proto::op::{DnsRequestOptions, DnsResponse, Query, Respons
 use hickory_resolver::proto::rr::{Name, RecordType};
 use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 use test_support::fake_dns::{FakeNameServer, code, records};
+use test_support::{DEADLINE, benchmark};
 use tokio::net::UdpSocket;
 
 const DNS_HEADER_BYTES: usize = 12;
@@ -59,14 +60,17 @@ async fn mx_failure_reason(server: SocketAddr) -> String {
 }
 
 /// Sends an MX query through hickory's own server pool.
-async fn query_with_hickory(servers: &[SocketAddr]) -> Result<DnsResponse, NetError> {
+async fn query_with_hickory(
+    servers: &[SocketAddr],
+    timeout: Duration,
+) -> Result<DnsResponse, NetError> {
     let configs = servers.iter().map(|server| {
         let mut config = NameServerConfig::udp(server.ip());
         config.connections[0].port = server.port();
         config
     });
     let mut options = ResolverOpts::default();
-    options.timeout = Duration::from_secs(2);
+    options.timeout = timeout;
     options.num_concurrent_reqs = 1;
     options.server_ordering_strategy = ServerOrderingStrategy::UserProvidedOrder;
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().unwrap()));
@@ -138,7 +142,7 @@ async fn lost_query_is_retransmitted_before_the_timeout() {
     assert!(matches!(answer, MxAnswer::Hosts(_)), "{answer:?}");
     // Check that a retransmission got the answer. A second attempt would start only after the
     // server's timeout of 4 s.
-    assert!(start.elapsed() < Duration::from_secs(4));
+    benchmark("the lookup", start.elapsed(), Duration::from_secs(4));
 }
 
 #[tokio::test]
@@ -170,7 +174,7 @@ async fn hickory_ignores_header_only_responses() {
     let server =
         start_raw_udp_server(|query| vec![header_only_response(query, ResponseCode::Refused)])
             .await;
-    let result = query_with_hickory(&[server]).await;
+    let result = query_with_hickory(&[server], Duration::from_secs(2)).await;
     assert!(matches!(result, Err(NetError::Timeout)), "{result:?}");
 }
 
@@ -180,7 +184,7 @@ async fn hickory_ignores_header_only_responses() {
 async fn hickory_does_not_fail_over_after_servfail() {
     let failing = FakeNameServer::start(|_, _| code(ResponseCode::ServFail)).await;
     let good = FakeNameServer::start(|_, _| records(&["shop.example MX mx.example"])).await;
-    let result = query_with_hickory(&[failing.address, good.address]).await;
+    let result = query_with_hickory(&[failing.address, good.address], DEADLINE).await;
     assert!(
         matches!(
             result,

@@ -342,17 +342,15 @@ mod tests {
         }
     }
 
-    #[allow(clippy::disallowed_methods, reason = "a test may read the clock")]
     #[test]
     fn what_opens_and_never_closes_takes_no_time() {
         for sign in ["(", "\"", "<", "\\(", "(\\", "<@", "a@,", "(\"", "()("] {
-            let value = sign.repeat(250_000 / sign.len());
-            let start = std::time::Instant::now();
-            domains_in(&value);
-            parse_from_field_addresses(format!("From: {value}").as_bytes());
-            let _ = AuthorAddresses::from_header(format!("From: {value}").as_bytes());
-            let took = start.elapsed();
-            assert!(took < std::time::Duration::from_secs(2), "{sign}: {took:?}");
+            test_support::assert_linear_time(sign, 250_000, |size| {
+                let value = sign.repeat(size / sign.len());
+                domains_in(&value);
+                parse_from_field_addresses(format!("From: {value}").as_bytes());
+                let _ = AuthorAddresses::from_header(format!("From: {value}").as_bytes());
+            });
         }
     }
 

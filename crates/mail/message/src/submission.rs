@@ -453,13 +453,11 @@ mod tests {
     }
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "a test may read the clock")]
     fn a_line_without_end_takes_time_by_its_length() {
-        let start = std::time::Instant::now();
-        let line = "x".repeat(2 * HEADER_BYTES_MAX);
-        assert!(fix_submitted_message(&line).ends_with(&format!("||{line}")));
-        let took = start.elapsed();
-        assert!(took < std::time::Duration::from_secs(2), "{took:?}");
+        test_support::assert_linear_time("one line", 2 * HEADER_BYTES_MAX, |size| {
+            let line = "x".repeat(size);
+            assert!(fix_submitted_message(&line).ends_with(&format!("||{line}")));
+        });
     }
 
     #[test]

@@ -1,14 +1,13 @@
 //! Conversion tests for real-world messages and for the limits.
-#![allow(clippy::disallowed_methods, reason = "a test may read the clock")]
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use mail_parser::MessageParser;
 use message::mime::{
     BOUNDARY_BYTES_MAX, ConversionAnalyzer, ConversionPlan, MimeRewriter, NESTING_DEPTH_MAX,
     NextHopSupport,
 };
+use test_support::assert_linear_time;
 
 const SUPPORTS_8BITMIME: NextHopSupport = NextHopSupport {
     eight_bit: true,
@@ -411,6 +410,12 @@ fn missing_blank_line_before_body_is_added() {
 #[test]
 fn time_is_linear_in_the_size() {
     const INPUT_BYTES: usize = 1 << 19;
+    let check = |head: &str, one: &str, size, tail: &str| {
+        assert_linear_time(&format!("{head:?} {one:?}"), size, |size| {
+            let text = format!("{head}{}{tail}", one.repeat(size / one.len()));
+            convert_for_next_hop(&text, NextHopSupport::default());
+        });
+    };
     let tree = "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\n\u{fc}\r\n";
     for one in [
         "--b\r\n",
@@ -423,42 +428,25 @@ fn time_is_linear_in_the_size() {
         "=\u{fc}?=?",
         "--b\r\nx\r\n",
     ] {
-        let text = format!("{tree}{}", one.repeat(INPUT_BYTES / one.len()));
-        let start = Instant::now();
-        convert_for_next_hop(&text, NextHopSupport::default());
-        let took = start.elapsed();
-        assert!(took < Duration::from_secs(2), "{one:?}: {took:?}");
+        check(tree, one, INPUT_BYTES, "");
     }
     for one in ["\r", "\r ", "x", "x ", " ", "\r\n ", "From ", "From a Thu "] {
         let head = "Content-Type: message/rfc822\r\n\r\n\u{fc}: ";
         for head in [head, &head[..head.len() - 4]] {
-            let text = format!("{head}{}", one.repeat(INPUT_BYTES / one.len()));
-            let start = Instant::now();
-            convert_for_next_hop(&text, NextHopSupport::default());
-            let took = start.elapsed();
-            assert!(took < Duration::from_secs(2), "header {one:?}: {took:?}");
+            check(head, one, INPUT_BYTES, "");
         }
     }
     for one in [
         "<", "(", "\"", "\u{fc} ", "\u{fc},", "=?", "(\u{fc}", "\u{fc}<", ";\u{fc}=", "\u{fc}@",
     ] {
         for name in ["Subject", "To", "Content-Disposition", "References"] {
-            let text = format!(
-                "{name}: \u{fc}{}\r\n\r\nx\r\n",
-                one.repeat(50_000 / one.len())
-            );
-            let start = Instant::now();
-            convert_for_next_hop(&text, NextHopSupport::default());
-            let took = start.elapsed();
-            assert!(took < Duration::from_secs(2), "{name} {one:?}: {took:?}");
+            check(&format!("{name}: \u{fc}"), one, 50_000, "\r\n\r\nx\r\n");
         }
     }
     // Each repeated Content-Type field is compared with the first one, which is very long here.
-    let padding = " ".repeat(250_000);
-    let repeated = "Content-Type:\r\n".repeat(16_000);
-    let text = format!("Content-Type:{padding}\r\n{repeated}\r\n\u{fc}\r\n");
-    let start = Instant::now();
-    convert_for_next_hop(&text, NextHopSupport::default());
-    let took = start.elapsed();
-    assert!(took < Duration::from_secs(2), "repeated field: {took:?}");
+    assert_linear_time("repeated field", 250_000, |size| {
+        let (padding, repeated) = (" ".repeat(size), "Content-Type:\r\n".repeat(size * 8 / 125));
+        let text = format!("Content-Type:{padding}\r\n{repeated}\r\n\u{fc}\r\n");
+        convert_for_next_hop(&text, NextHopSupport::default());
+    });
 }

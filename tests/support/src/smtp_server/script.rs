@@ -76,6 +76,8 @@ pub enum ServerAction {
     LogIn(String),
     /// Close the connection without a reply.
     Disconnect,
+    /// Stop replying, but read on, so that `CLOSED` shows when the client gives up.
+    Ignore,
     /// Stop replying and reading.
     Hang,
     /// Send endless bytes without a line ending, and stop reading.

@@ -340,6 +340,10 @@ impl Session {
                     break Reply::new(WELCOME);
                 }
                 ServerAction::Disconnect => return None,
+                ServerAction::Ignore => {
+                    let _ = tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await;
+                    return None;
+                }
                 ServerAction::Hang => std::future::pending().await,
                 ServerAction::Flood => {
                     let bytes = vec![b'x'; BUFFER_BYTES];

@@ -1,22 +1,17 @@
 //! Tests with messages and records crafted to be expensive or to break a parser.
 
-use std::time::{Duration, Instant};
-
 use auth::Outcome;
 use auth::dkim::VERIFIED_SIGNATURES_MAX;
 use dns::Answer;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use test_support::assert_linear_time;
 
 use crate::field::assert_well_formed;
 use crate::support::{
     SAMPLE_MESSAGE, SHOP_SERVER_IP, SHOP_SIGNER, TestSigner, VerifierFixture, dkim_outcomes,
     parse_ip, rsa_dkim_record, verify_in_chunks,
 };
-
-/// Time limit for verifying one message. Generous for a busy machine, but exceeded by quadratic
-/// work.
-const VERIFY_TIME_LIMIT: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn signature_limit_keeps_the_aligned_signature() {
@@ -43,42 +38,42 @@ async fn signature_limit_keeps_the_aligned_signature() {
     assert_eq!(results.dmarc().outcome, Outcome::Pass);
 }
 
-#[tokio::test]
-async fn many_fields_and_deep_nesting_are_fast() {
+#[test]
+fn many_fields_and_deep_nesting_are_fast() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().unwrap();
     let world = VerifierFixture::new();
-    let fields: String = (0..10_000)
-        .map(|number| format!("X-{number}: a\r\n"))
-        .collect();
-    let names: String = (0..10_000)
-        .map(|number| format!(":x-{number}:to"))
-        .collect();
-    let greedy = format!(
-        "DKIM-Signature: v=1; a=rsa-sha256; d=shop.example; s=rsa; bh=; b=; h=from{names}\r\n"
-    );
-    let part = |depth| {
-        format!(
-            "--{depth}\r\nContent-Type: multipart/mixed; boundary={}\r\n\r\n",
-            depth + 1
-        )
+    let verify = |message: &str| runtime.block_on(world.verify_forwarded(message));
+    let assert_passes =
+        |message: String| assert_eq!(verify(&message).dmarc().outcome, Outcome::Pass);
+    let fields = |count| -> String {
+        (0..count)
+            .map(|number| format!("X-{number}: a\r\n"))
+            .collect()
     };
-    let nested: String = (0..500).map(part).collect();
-    for message in [
-        fields.clone() + &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
-        greedy.repeat(9)
-            + &fields
-            + &"To: a\r\n".repeat(10_000)
-            + &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
-        SHOP_SIGNER.sign(&format!(
-            "Content-Type: multipart/mixed; boundary=0\r\n{SAMPLE_MESSAGE}{nested}"
-        )),
-    ] {
-        let start = Instant::now();
-        assert_eq!(
-            world.verify_forwarded(&message).await.dmarc().outcome,
-            Outcome::Pass
+    let signed = SHOP_SIGNER.sign(SAMPLE_MESSAGE);
+    assert_linear_time("fields", 10_000, |count| {
+        assert_passes(fields(count) + &signed)
+    });
+    assert_linear_time("signed fields", 10_000, |count| {
+        let names: String = (0..count).map(|number| format!(":x-{number}:to")).collect();
+        let greedy = format!(
+            "DKIM-Signature: v=1; a=rsa-sha256; d=shop.example; s=rsa; bh=; b=; h=from{names}\r\n"
         );
-        assert!(start.elapsed() < VERIFY_TIME_LIMIT);
-    }
+        assert_passes(greedy.repeat(9) + &fields(count) + &"To: a\r\n".repeat(count) + &signed);
+    });
+    assert_linear_time("nesting", 500, |depth| {
+        let part = |depth| {
+            format!(
+                "--{depth}\r\nContent-Type: multipart/mixed; boundary={}\r\n\r\n",
+                depth + 1
+            )
+        };
+        let nested: String = (0..depth).map(part).collect();
+        assert_passes(SHOP_SIGNER.sign(&format!(
+            "Content-Type: multipart/mixed; boundary=0\r\n{SAMPLE_MESSAGE}{nested}"
+        )));
+    });
     for unit in [
         "(",
         "\"",
@@ -88,14 +83,14 @@ async fn many_fields_and_deep_nesting_are_fast() {
         "\u{fc}",
         "a@b.example\r\nFrom:",
     ] {
-        let message = format!("From: a@{}\r\n\r\n", unit.repeat(250_000 / unit.len()));
-        let start = Instant::now();
-        assert_well_formed(&world.verify_forwarded(&message).await);
-        assert!(!auth::claims_authserv_id(
-            &message.as_bytes()[8..],
-            "mx.example"
-        ));
-        assert!(start.elapsed() < VERIFY_TIME_LIMIT, "{unit}");
+        assert_linear_time(unit, 250_000, |size| {
+            let message = format!("From: a@{}\r\n\r\n", unit.repeat(size / unit.len()));
+            assert_well_formed(&verify(&message));
+            assert!(!auth::claims_authserv_id(
+                &message.as_bytes()[8..],
+                "mx.example"
+            ));
+        });
     }
 }
 

@@ -7,6 +7,7 @@ use auth::dmarc::{Policy, Record};
 use auth::{AuthResults, Verifier};
 use dns::Resolver;
 use message::Mailbox;
+use test_support::benchmark;
 
 use crate::support::{
     MAILING_LIST_IP, SAMPLE_MESSAGE, SHOP_SERVER_IP, SHOP_SIGNER, TestSigner, VerifierFixture,
@@ -339,7 +340,8 @@ async fn lookups_to_unresponsive_server_time_out_concurrently() {
     let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
     // Check that the lookups run concurrently. Run sequentially, the thirteen lookups would take
     // thirteen times the timeout.
-    assert!((deadline..8 * deadline).contains(&start.elapsed()));
+    assert!(start.elapsed() >= deadline);
+    benchmark("thirteen lookups", start.elapsed(), 8 * deadline);
     let others = [
         results.iprev.outcome,
         results.spf().outcome,

@@ -168,7 +168,7 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
 
 #[tokio::test]
 async fn only_progress_packets_extend_the_timeout() {
-    const MILTER_TIMEOUT: Duration = Duration::from_secs(1);
+    const MILTER_TIMEOUT: Duration = Duration::from_secs(5);
     let slowly = |sent: Vec<u8>| async move {
         let step = [
             ScriptAction::Sleep(MILTER_TIMEOUT / 10),

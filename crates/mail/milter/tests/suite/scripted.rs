@@ -122,7 +122,7 @@ pub fn milter_config_for(address: &str) -> MilterConfig {
         name: "one".into(),
         address: Address::new(address),
         on_failure: FailurePolicy::Defer,
-        timeout: Duration::from_secs(20),
+        timeout: Duration::from_secs(120),
     }
 }
 

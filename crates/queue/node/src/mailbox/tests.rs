@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::*;
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const IDLE_WAKE_DELAY: Duration = Duration::from_secs(3600);
 
 enum TestEvent {

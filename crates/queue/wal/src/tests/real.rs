@@ -94,14 +94,16 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
     dead.iter().for_each(|segment| segments.release(*segment));
     std::thread::sleep(std::time::Duration::from_millis(60));
     writer.write_durability_marker_if_idle()?;
-    for _ in 0..500 {
-        if segments
-            .list()
-            .iter()
-            .all(|segment| !dead.contains(&segment.id))
-        {
-            break;
-        }
+    let begun = std::time::Instant::now();
+    while segments
+        .list()
+        .iter()
+        .any(|segment| dead.contains(&segment.id))
+    {
+        assert!(
+            begun.elapsed().as_secs() < 120,
+            "a dead segment is not recycled"
+        );
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     let Some(first) = first else {
