@@ -1,13 +1,14 @@
 //! Tests that misbehaving next hops neither exhaust this node's memory nor delay mail.
 
-use std::time::{Duration, Instant};
+use std::collections::HashSet;
+use std::time::Duration;
 
 use proto::v1::Verdict;
-use test_support::smtp_server::{Builder, SmtpServer};
+use test_support::smtp_server::{Builder, SmtpServer, Step};
 use tokio::net::TcpListener;
 
 use crate::support::remote::{ServerAction, reply_with};
-use crate::support::{TestEnv, eventually};
+use crate::support::{RunningNode, TestEnv, eventually};
 
 /// Starts a server as the only MX host of `d.test`.
 async fn start_only_host(env: &mut TestEnv, server: Builder) -> SmtpServer {
@@ -22,7 +23,6 @@ async fn start_only_host(env: &mut TestEnv, server: Builder) -> SmtpServer {
 /// A flooding host must not be read and buffered until the write timeout.
 #[tokio::test]
 async fn flooding_host_is_disconnected_quickly() {
-    const SMTP_REPLY_TIMEOUT: Duration = Duration::from_secs(15);
     // Size of the test message, chosen to exceed the socket buffers at both ends combined.
     const BODY_BYTES: usize = 16 << 20;
     let mut env = TestEnv::new().await;
@@ -31,51 +31,53 @@ async fn flooding_host_is_disconnected_quickly() {
         _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", flood).await;
-    let mut config = env.node_config();
-    if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = SMTP_REPLY_TIMEOUT;
-    }
-    let node = env.start_node(config).await;
+    let node = env.start_node(env.node_config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
     let body = line.repeat(BODY_BYTES / line.len());
-    let begun = Instant::now();
     let id = env.queue.append("d.test", &["a"], body);
     let results = env.queue.wait_for_results(id, 0).await;
-    let took = begun.elapsed();
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(
         results[0].text.contains("reply line is too long"),
         "{results:?}"
     );
-    assert!(took < SMTP_REPLY_TIMEOUT / 2, "{took:?}");
     assert_eq!(remote.step_count("CONTENT"), 1);
     node.shut_down().await;
+}
+
+/// Starts a node with one connection for each site, and a host that never answers QUIT. The host
+/// rejects a connection that the node opens only after it has given up on the previous one.
+async fn start_with_unanswered_quit(
+    env: &mut TestEnv,
+    idle_timeout: Duration,
+) -> (RunningNode, SmtpServer) {
+    let mut closed = HashSet::new();
+    let script = move |step: &Step| match (step.name, step.message.connection) {
+        ("QUIT", _) => ServerAction::Ignore,
+        ("CLOSED", connection) => {
+            closed.insert(connection);
+            ServerAction::Normal
+        }
+        ("CONNECT", connection @ 1..) if closed.contains(&(connection - 1)) => {
+            reply_with("554 the node waited for the reply to QUIT")
+        }
+        _ => ServerAction::Normal,
+    };
+    let remote = start_only_host(env, SmtpServer::builder().script(script)).await;
+    let mut config = env.node_config();
+    config.idle_timeout = idle_timeout;
+    config.settings.as_mut().unwrap().connections_per_site = 1;
+    (env.start_node(config).await, remote)
 }
 
 #[tokio::test]
 async fn delivery_does_not_wait_for_quit_reply() {
     let mut env = TestEnv::new().await;
-    let silent = |verb: &str, nth| match (verb, nth) {
-        ("QUIT", 0) => ServerAction::Hang,
-        _ => ServerAction::Normal,
-    };
-    let remote = env.start_mx_host("d.test", silent).await;
-    let mut config = env.node_config();
-    config.idle_timeout = Duration::from_millis(50);
-    if let Some(settings) = &mut config.settings {
-        settings.connections_per_site = 1;
-    }
-    let node = env.start_node(config).await;
+    let (node, remote) = start_with_unanswered_quit(&mut env, Duration::from_millis(50)).await;
     for number in 0..2 {
-        let begun = Instant::now();
         let id = env.queue.append("d.test", &["a"], "x\r\n");
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-        let took = begun.elapsed();
-        assert!(
-            took < smtp::limits::QUIT_REPLY_TIMEOUT / 2,
-            "{number}: {took:?}"
-        );
         eventually("QUIT", || {
             (remote.step_count("QUIT") > number).then_some(())
         })
@@ -90,27 +92,11 @@ async fn delivery_does_not_wait_for_quit_reply() {
 async fn item_arriving_at_idle_timeout_is_not_delayed() {
     const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
     let mut env = TestEnv::new().await;
-    let silent = |verb: &str, _| match verb {
-        "QUIT" => ServerAction::Hang,
-        _ => ServerAction::Normal,
-    };
-    env.start_mx_host("d.test", silent).await;
-    let mut config = env.node_config();
-    config.idle_timeout = CONNECTION_IDLE_TIMEOUT;
-    if let Some(settings) = &mut config.settings {
-        settings.connections_per_site = 1;
-    }
-    let node = env.start_node(config).await;
+    let (node, _remote) = start_with_unanswered_quit(&mut env, CONNECTION_IDLE_TIMEOUT).await;
     for number in 0..40 {
-        let begun = Instant::now();
         let id = env.queue.append("d.test", &["a"], "x\r\n");
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-        let took = begun.elapsed();
-        assert!(
-            took < smtp::limits::QUIT_REPLY_TIMEOUT / 2,
-            "{number}: {took:?}"
-        );
         tokio::time::sleep(CONNECTION_IDLE_TIMEOUT - Duration::from_millis(number % 10)).await;
     }
     node.shut_down().await;
@@ -120,7 +106,7 @@ async fn item_arriving_at_idle_timeout_is_not_delayed() {
 async fn broken_pipelining_falls_back_to_single_commands() {
     let mut env = TestEnv::new().await;
     let remote = start_only_host(&mut env, SmtpServer::builder().drop_pipelined_commands()).await;
-    let node = env.start_node(env.node_config()).await;
+    let node = env.start_node(env.config_with_reply_timeouts()).await;
     for name in ["a", "b"] {
         let id = env.queue.append("d.test", &[name], "x\r\n");
         let results = env.queue.wait_for_results(id, 0).await;
@@ -163,7 +149,6 @@ async fn assert_delivery_one_message_per_connection(
     let remote = env.start_mx_host("d.test", script).await;
     remote.state.lock().one_message_per_connection = true;
     let mut config = env.node_config();
-    config.idle_timeout = Duration::from_secs(10);
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = connections;
     }

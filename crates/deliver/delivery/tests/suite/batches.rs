@@ -5,7 +5,7 @@ use std::time::Duration;
 use proto::v1::Verdict::{Deferred, Delivered, Failed};
 
 use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
-use crate::support::{TEST_TIMEOUT, TestEnv, eventually, verdicts};
+use crate::support::{TestEnv, eventually, verdicts};
 
 const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\nx\r\n";
 const FIVE_RECIPIENTS: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -46,7 +46,7 @@ async fn a_refused_batch_does_not_hold_up_the_next_ones() {
             }
         };
         let remote = env.start_host("one.test", script).await;
-        let node = env.start_node(env.long_timeout_config()).await;
+        let node = env.start_node(env.node_config()).await;
         let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
         let results = env.queue.wait_for_results(id, 0).await;
         let expected = [first, first, Delivered, Delivered, Delivered];
@@ -68,7 +68,7 @@ async fn account_rejection_applies_to_all_batches() {
         _ => ServerAction::Normal,
     };
     let remote = env.start_host("one.test", script).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred; 5]);
@@ -90,7 +90,7 @@ async fn the_second_host_gets_every_deferred_batch() {
     let second = env
         .start_host("two.test", |_, _| ServerAction::Normal)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     let expected = [Delivered, Delivered, Failed, Failed, Delivered];
@@ -107,7 +107,7 @@ async fn each_recipient_counts_once_against_the_daily_limit() {
     let remote = env
         .start_host("one.test", |_, _| ServerAction::Normal)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     let expected = [Delivered, Delivered, Delivered, Deferred, Deferred];
@@ -124,10 +124,8 @@ async fn journal_marks_only_in_flight_batch_ambiguous() {
         _ => ServerAction::Normal,
     };
     let remote = env.start_host("one.test", script).await;
-    let mut config = env.long_timeout_config();
-    let settings = config.settings.as_mut().unwrap();
-    (settings.final_reply_timeout, settings.drain_timeout) =
-        (2 * TEST_TIMEOUT, Duration::from_millis(300));
+    let mut config = env.node_config();
+    config.settings.as_mut().unwrap().drain_timeout = Duration::from_millis(300);
     let node = env.start_node(config).await;
     let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
     eventually("the second dot", || {
@@ -152,7 +150,7 @@ async fn ambiguous_batch_ends_the_attempt() {
         _ => ServerAction::Normal,
     };
     let remote = env.start_host("one.test", script).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     let in_doubt: Vec<bool> = results.iter().map(|one| one.ambiguous).collect();

@@ -67,7 +67,7 @@ async fn rejected_bdat_falls_back_to_data_in_same_attempt() {
 async fn bdat_timeout_falls_back_to_data_on_next_attempt() {
     let mut env = TestEnv::new().await;
     let remote = start_chunking_host(&mut env, ServerAction::Hang).await;
-    let node = env.start_node(env.node_config()).await;
+    let node = env.start_node(env.config_with_reply_timeouts()).await;
     let id = env
         .queue
         .append("a.test", &["a"], MESSAGE_WITH_LEADING_DOTS);

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use dns::{MxAnswer, Resolver};
+use test_support::DEADLINE;
 use tokio::process::{Child, Command};
 
 use crate::dane::{DaneCase, config_with_dane_enabled, dane_cases};
-use crate::support::TEST_TIMEOUT;
 use crate::support::policies::{ExpectedDelivery, TlsPolicyEnv};
 use crate::support::remote::ScriptedHost;
 
@@ -142,7 +142,7 @@ async fn wait_for_name_server(server: SocketAddr) -> Resolver {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait)
+    tokio::time::timeout(DEADLINE, wait)
         .await
         .expect("the name server answers")
 }

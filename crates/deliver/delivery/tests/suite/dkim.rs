@@ -84,14 +84,7 @@ async fn signatures_are_prepended_without_changing_message() {
         let id = env.queue.append(&domain, &["b"], Bytes::from(text.clone()));
         sent.push((remote, id, text));
     }
-    // Signing 40 messages at once can outlast the suite's short timeouts on a busy machine.
-    let mut config = env.node_config();
-    let settings = config.settings.as_mut().unwrap();
-    let timeout = std::time::Duration::from_secs(10);
-    settings.connect_timeout = timeout;
-    settings.reply_timeout = timeout;
-    settings.final_reply_timeout = timeout;
-    let node = env.start_node(config).await;
+    let node = env.start_node(env.node_config()).await;
     for (remote, id, text) in sent {
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
@@ -113,7 +106,7 @@ async fn large_message_is_fetched_once_and_signed_only_if_intact() {
     let mut env = TestEnv::new().await;
     env.keys = sample_signing_keys();
     let remote = env.start_mx_host("a.test", accept_all_commands).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let line = format!("{}\r\n", "x".repeat(900));
     let text = format!("From: a@shop.example\r\n\r\n{}", line.repeat(1_500));
     let id = env.queue.append("a.test", &["b"], text.clone());

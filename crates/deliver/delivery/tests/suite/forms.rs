@@ -12,8 +12,8 @@ use mail_auth::common::verify::DomainKey;
 use mail_parser::{MessageParser, MimeHeaders};
 use proto::v1::Verdict;
 
+use crate::support::TestEnv;
 use crate::support::remote::{AcceptedMessage, ServerAction, reply_with};
-use crate::support::{TEST_TIMEOUT, TestEnv, eventually_within};
 
 /// EHLO replies, and whether each includes 8BITMIME and SMTPUTF8.
 const EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS: [(&str, bool, bool); 3] = [
@@ -43,16 +43,6 @@ pub async fn env_with_dkim_key() -> (TestEnv, DomainKey) {
 pub fn base64(bytes: &[u8]) -> String {
     use ::base64::Engine;
     ::base64::engine::general_purpose::STANDARD.encode(bytes)
-}
-
-/// Returns a config with timeouts long enough for a busy machine.
-fn long_timeout_config(world: &TestEnv) -> delivery::DeliveryNodeConfig {
-    let mut config = world.node_config();
-    if let Some(settings) = &mut config.settings {
-        (settings.reply_timeout, settings.final_reply_timeout) =
-            (5 * TEST_TIMEOUT, 5 * TEST_TIMEOUT);
-    }
-    config
 }
 
 /// Returns sample messages, and whether each is already signed or encrypted.
@@ -184,7 +174,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             }
         }
     }
-    let node = world.start_node(long_timeout_config(&world)).await;
+    let node = world.start_node(world.node_config()).await;
     for (remote, (eight_bit, utf8), id, from, name, text, sealed) in sent {
         let results = world.queue.wait_for_results(id, 0).await;
         let case = format!("{name} from {from}, 8BITMIME {eight_bit}, SMTPUTF8 {utf8}");
@@ -258,13 +248,7 @@ async fn large_message_is_converted_while_streaming() {
     );
     let ids = [text("shop.example", &body), ascii.clone()]
         .map(|text| world.queue.append("a.test", &["b"], text));
-    let node = world.start_node(long_timeout_config(&world)).await;
-    // Converting and signing 80 MiB takes an unoptimised build several seconds of CPU time, and
-    // many times as long on a busy machine.
-    eventually_within(10 * TEST_TIMEOUT, "both messages were settled", || {
-        (world.queue.settle_count() >= ids.len()).then_some(())
-    })
-    .await;
+    let node = world.start_node(world.node_config()).await;
     for id in ids {
         let results = world.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
@@ -303,7 +287,7 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
          --b\r\nContent-Type: multipart/signed; boundary=s\r\n\r\n{signed}\r\n--b--\r\n"
     );
     let id = world.queue.append("a.test", &["b"], text.clone());
-    let node = world.start_node(long_timeout_config(&world)).await;
+    let node = world.start_node(world.node_config()).await;
     let results = world.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     node.shut_down().await;
@@ -331,7 +315,7 @@ async fn non_utf8_header_is_always_converted() {
     let remote = world.start_mx_host("a.test", script).await;
     let text = b"Received: by x\r\nFrom: a@else.example\r\nSubject: Gr\xf6\xdfe\r\n\r\nx\r\n";
     let id = world.queue.append("a.test", &["b"], &text[..]);
-    let node = world.start_node(long_timeout_config(&world)).await;
+    let node = world.start_node(world.node_config()).await;
     world.queue.wait_for_results(id, 0).await;
     node.shut_down().await;
     let taken = remote.accepted_messages().remove(0);
@@ -349,7 +333,7 @@ async fn non_ascii_recipient_bounces_without_smtputf8() {
     let text = "From: J\u{fc}rgen <j\u{fc}rgen@shop.example>\r\n\r\nx\r\n";
     let to_ascii = world.queue.append("a.test", &["b"], text);
     let to_utf8 = world.queue.append("a.test", &["j\u{fc}rgen"], text);
-    let node = world.start_node(long_timeout_config(&world)).await;
+    let node = world.start_node(world.node_config()).await;
     let results = world.queue.wait_for_results(to_ascii, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     let results = world.queue.wait_for_results(to_utf8, 0).await;

@@ -25,27 +25,18 @@ async fn assert_ambiguous_deferrals(env: &TestEnv, message: Ulid) {
 #[tokio::test]
 async fn node_that_lost_its_leases_sends_no_final_dot() {
     let mut env = TestEnv::new().await;
-    // Delay the reply to DATA until after the node's lease session has timed out.
-    let late = Duration::from_millis(900);
     let remote = env
-        .start_mx_host("d.test", move |verb, _| {
-            if verb == "DATA" {
-                ServerAction::Late(late)
-            } else {
-                ServerAction::Normal
-            }
+        .start_mx_host("d.test", |verb, _| match verb {
+            "DATA" => ServerAction::Wait,
+            _ => ServerAction::Normal,
         })
         .await;
-    let mut config = env.node_config();
-    (config.keepalive_interval, config.fence_after) =
-        (Duration::from_millis(100), Duration::from_millis(500));
-    if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = Duration::from_secs(5);
-    }
-    let node = env.start_node(config).await;
+    let node = env.start_node(env.config_with_short_leases()).await;
     let id = env.queue.append("d.test", &["a"], "x\r\n");
     eventually("DATA", || (remote.step_count("DATA") == 1).then_some(())).await;
     env.queue.state.lock().ignores_sessions = true;
+    node.wait_until_fenced().await;
+    remote.proceed();
     eventually("handed back", || {
         env.queue.state.lock().released.contains(&id).then_some(())
     })
@@ -63,14 +54,10 @@ async fn node_that_lost_its_leases_sends_no_final_dot() {
 #[tokio::test]
 async fn broken_stream_reattaches_with_leased_items() {
     let mut env = TestEnv::new().await;
-    let late = Duration::from_millis(300);
     let remote = env
-        .start_mx_host("d.test", move |verb, _| {
-            if verb == "DOT" {
-                ServerAction::Late(late)
-            } else {
-                ServerAction::Normal
-            }
+        .start_mx_host("d.test", |verb, nth| match (verb, nth) {
+            ("DOT", 0) => ServerAction::Wait,
+            _ => ServerAction::Normal,
         })
         .await;
     let node = env.start_node(env.node_config()).await;
@@ -84,6 +71,7 @@ async fn broken_stream_reattaches_with_leased_items() {
         env.queue.state.lock().reattached.first().cloned()
     })
     .await;
+    remote.proceed();
     let held: Vec<_> = again
         .holding
         .iter()
@@ -127,26 +115,24 @@ async fn restarted_node_reports_journaled_results_without_resending() {
             }
         })
         .await;
-    let mut config = env.node_config();
-    if let Some(settings) = &mut config.settings {
-        settings.final_reply_timeout = Duration::from_secs(60);
-    }
+    let config = env.node_config();
     let node = env.start_node(config.clone()).await;
-    env.queue.state.lock().ignores_settles = true;
+    env.queue.state.lock().ignored_settles = Some(0);
     let delivered = env.queue.append("d.test", &["a"], "x\r\n");
     let unknown = env.queue.append("silent.test", &["a", "b"], "x\r\n");
     eventually("sent", || {
         (remote.accepted_messages().len() == 1 && silent.step_count("DOT") == 1).then_some(())
     })
     .await;
-    // Give the node time to write the first message's result to its journal.
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    // The node writes a result to its journal before it reports it.
+    let is_reported = || (env.queue.state.lock().ignored_settles > Some(0)).then_some(());
+    eventually("reported", is_reported).await;
     // Simulate a crash: only the node's files survive.
     let data = env.dir.path().join("data-after");
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
     node.task.abort();
-    env.queue.state.lock().ignores_settles = false;
+    env.queue.state.lock().ignored_settles = None;
 
     let again = env
         .start_node(delivery::DeliveryNodeConfig {
@@ -196,8 +182,6 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
         .await;
     let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = Duration::from_secs(60);
-        settings.final_reply_timeout = Duration::from_secs(60);
         settings.drain_timeout = Duration::from_millis(300);
     }
     let node = env.start_node(config).await;
@@ -207,12 +191,7 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
         (silent.step_count("DOT") == 1 && before_dot.step_count("DATA") == 1).then_some(())
     })
     .await;
-    let left = tokio::time::Instant::now();
     node.shut_down().await;
-    assert!(
-        left.elapsed() < Duration::from_secs(10),
-        "it waits for the answers of the queue, not of the hosts"
-    );
     assert_ambiguous_deferrals(&env, unknown).await;
     let state = env.queue.state.lock();
     assert_eq!(state.settled.len(), 1);
@@ -242,16 +221,16 @@ spec: {egress: {smartHost: {host: gone.test}}}
     env.catalog =
         resource::compile_files_to_catalog(vec![("t.yaml".into(), declared.into())]).unwrap();
     let mut config = env.node_config();
-    (config.keepalive_interval, config.fence_after) =
-        (Duration::from_millis(200), Duration::from_secs(3));
+    config.keepalive_interval = Duration::from_millis(200);
     let node = env.start_node(config).await;
     let backoff_hints = || env.queue.state.lock().busy.len();
     // Send mail until the unreachable smart host is in backoff. After that, the node reports a
     // backoff to the queue for every new destination.
     while backoff_hints() == 0 {
-        let id = env.queue.append("first.test", &["a"], "x\r\n");
-        env.queue.wait_for_results(id, 0).await;
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        let settled = env.queue.settle_count();
+        env.queue.append("first.test", &["a"], "x\r\n");
+        let is_over = || env.queue.settle_count() > settled || backoff_hints() > 0;
+        eventually("a result or a backoff", || is_over().then_some(())).await;
     }
     for number in 0..DESTINATION_COUNT {
         let domain = format!("d{number}.test");
@@ -267,8 +246,9 @@ spec: {egress: {smartHost: {host: gone.test}}}
         (backoff_hints() >= before + DESTINATION_COUNT).then_some(())
     })
     .await;
-    // Wait longer than `fence_after` to show that keepalives still get through.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    let keepalives = || env.queue.state.lock().keepalives;
+    let before = keepalives();
+    eventually("keepalives", || (keepalives() >= before + 5).then_some(())).await;
     assert!(*node.ready.borrow());
     {
         let state = env.queue.state.lock();

@@ -61,7 +61,7 @@ impl SmartHostFixture {
     }
 
     pub fn node_config(&self) -> delivery::DeliveryNodeConfig {
-        let mut config = self.env.long_timeout_config();
+        let mut config = self.env.node_config();
         config.tls_ca = Some(self.env.dir.path().join("ca.pem"));
         config
     }

@@ -1,12 +1,10 @@
 //! Tests the results reported to the queue when next hops accept, reject, hang or disconnect at
 //! each command.
 
-use std::time::Duration;
-
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::remote::{ServerAction, reply_with};
-use crate::support::{SHORT_REPLY_TIMEOUT, TestEnv};
+use crate::support::{TestEnv, eventually};
 
 /// Summarizes a result: verdict, `?` if ambiguous, `-` if no host was offered the mail, and the
 /// code.
@@ -80,7 +78,7 @@ async fn host_behavior_at_each_command_maps_to_result() {
             remote,
         ));
     }
-    let node = env.start_node(env.node_config()).await;
+    let node = env.start_node(env.config_with_reply_timeouts()).await;
     for (case, expected, id, remote) in appended {
         let results = env.queue.wait_for_results(id, 0).await;
         let got: Vec<_> = results.iter().map(summarize_result).collect();
@@ -132,7 +130,7 @@ async fn early_failure_fails_over_to_next_host() {
             second,
         ));
     }
-    let node = env.start_node(env.node_config()).await;
+    let node = env.start_node(env.config_with_reply_timeouts()).await;
     for (case, id, remote, second) in appended {
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(
@@ -363,8 +361,8 @@ async fn backoff_from_unavailable_host_is_reported_to_queue() {
     let ids: Vec<_> = (0..30)
         .map(|_| env.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
-    crate::support::eventually("told", || env.queue.state.lock().busy.first().cloned()).await;
-    crate::support::eventually("all settled or handed back", || {
+    eventually("told", || env.queue.state.lock().busy.first().cloned()).await;
+    eventually("all settled or handed back", || {
         let state = env.queue.state.lock();
         (state.settled.len() + state.released.len() >= ids.len()).then_some(())
     })
@@ -379,7 +377,7 @@ async fn backoff_from_unavailable_host_is_reported_to_queue() {
     );
     // During the backoff, new items are returned to the queue without an attempt.
     let id = env.queue.append("d.test", &["a"], "x\r\n");
-    crate::support::eventually("handed back", || {
+    eventually("handed back", || {
         env.queue.state.lock().released.contains(&id).then_some(())
     })
     .await;
@@ -389,29 +387,25 @@ async fn backoff_from_unavailable_host_is_reported_to_queue() {
 #[tokio::test]
 async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
     let mut env = TestEnv::new().await;
-    let slow = |verb: &str, _| {
-        if verb == "DOT" {
-            ServerAction::Late(SHORT_REPLY_TIMEOUT / 2)
-        } else {
-            ServerAction::Normal
-        }
+    let slow = |verb: &str, _| match verb {
+        "DOT" => ServerAction::Wait,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", slow).await;
     let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
     }
-    let node = env.start_node(config).await;
     let ids: Vec<_> = (0..5)
         .map(|_| env.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
-    crate::support::eventually("begun", || (remote.step_count("DOT") == 1).then_some(())).await;
-    let left = tokio::time::Instant::now();
+    let node = env.start_node(config).await;
+    eventually("begun", || (remote.step_count("DOT") == 1).then_some(())).await;
+    node.shutdown.cancel();
+    let released = || env.queue.state.lock().released.len();
+    eventually("handed back", || (released() == 4).then_some(())).await;
+    remote.proceed();
     node.shut_down().await;
-    assert!(
-        left.elapsed() < Duration::from_secs(4),
-        "not until the drain time is over"
-    );
     let state = env.queue.state.lock();
     assert_eq!((state.settled.len(), state.released.len()), (1, 4));
     assert_eq!(

@@ -64,7 +64,7 @@ async fn send_with_null_sender(env: &TestEnv, origin: MessageOrigin, from: &str)
 #[tokio::test]
 async fn rejected_bounce_is_resent_from_its_author_address() {
     let (env, remote) = env_with_smart_host().await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     assert_eq!(
         send_with_null_sender(&env, MessageOrigin::Queue, "postmaster@relay.test").await,
         Delivered
@@ -101,7 +101,7 @@ async fn rejected_bounce_is_resent_from_its_author_address() {
 async fn only_the_tenants_own_address_replaces_the_null_sender() {
     let (env, remote) = env_with_smart_host().await;
     set_rejection_rule(&remote, "MAIL", NULL_SENDER_REJECTION, true);
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (origin, from, expected) in [
         (MessageOrigin::Unauthenticated, "ceo@shop.example", Failed),
         (MessageOrigin::Client, "victim@else.example", Failed),
@@ -129,7 +129,7 @@ async fn only_the_tenants_own_address_replaces_the_null_sender() {
 #[tokio::test]
 async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
     let (env, remote) = env_with_smart_host().await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (step, reply, verdict, transactions) in [
         ("MAIL", NULL_SENDER_REJECTION, Failed, 2),
         ("RCPT", "550 5.1.1 no such user", Failed, 1),
@@ -161,7 +161,7 @@ async fn the_next_host_is_offered_the_null_sender_again() {
     let second = env
         .start_host("two.test", |_, _| ServerAction::Normal)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let verdict = send_with_null_sender(&env, MessageOrigin::Queue, "postmaster@relay.test").await;
     assert_eq!(verdict, Delivered);
     assert_eq!(second.accepted_messages()[0].from, "");

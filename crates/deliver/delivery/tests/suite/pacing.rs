@@ -241,7 +241,7 @@ async fn echoed_local_part_does_not_match_reply_rules() {
     load_pacing_config(&mut env, &format!("{{replies: {rules}}}"));
     let refuses = script_replying_to_verb("RCPT", "450 4.3.0 mailbox closed is locked");
     let _host = env.start_mx_host("d.test", refuses).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (recipient, expected) in [("closed", Deferred), ("ann", Failed)] {
         let id = env.queue.append("d.test", &[recipient], SAMPLE_MESSAGE);
         assert_eq!(
@@ -324,7 +324,6 @@ async fn a_tenants_rate_holds_back_its_own_mail_only() {
 async fn idle_connections_close_at_node_limit() {
     let mut env = TestEnv::new().await;
     let mut config = env.node_config();
-    config.idle_timeout = Duration::from_secs(600);
     config.settings.as_mut().unwrap().connections = 2;
     let node = env.start_node(config).await;
     for domain in ["a.test", "b.test", "c.test", "d.test"] {
@@ -347,7 +346,7 @@ async fn new_node_delivers_nothing_until_it_knows_the_pauses() {
     let (_silent, address) = fake_queue::bind_loopback().await;
     env.queue.set_control_leader(&address);
     let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
-    let node = env.spawn_node(env.long_timeout_config());
+    let node = env.spawn_node(env.node_config());
     // Longer than the delay after which the node logs a warning.
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert_eq!(remote.step_count("CONNECT"), 0);

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dns::Resolver;
 use proto::v1::Verdict;
+use test_support::benchmark;
 use tokio::net::UdpSocket;
 
 use crate::dane::config_with_dane_enabled;
@@ -97,12 +98,15 @@ async fn txt_timeout_delays_mail_only_once() {
     })
     .await;
     let node = env.base.start_node(env.node_config()).await;
-    for (verdict, seconds) in [(Verdict::Deferred, 3..6), (Verdict::Delivered, 0..2)] {
+    let mut took = Vec::new();
+    for verdict in [Verdict::Deferred, Verdict::Delivered] {
         let start = Instant::now();
         assert_eq!(env.send_and_get_result("a.test").await.verdict(), verdict);
-        let took = start.elapsed();
-        assert!(seconds.contains(&took.as_secs()), "{took:?}");
+        took.push(start.elapsed());
     }
+    assert!(took[0] >= Duration::from_secs(3), "{took:?}");
+    benchmark("the first message", took[0], Duration::from_secs(6));
+    benchmark("the second message", took[1], Duration::from_secs(2));
     node.shut_down().await;
 }
 

@@ -203,7 +203,7 @@ async fn the_default_configuration_gets_through_every_provider() {
     for provider in ALL_PROVIDER_RULES {
         let preset = provider.preset;
         let (env, remote) = provider.start_env_and_smart_host("", &keys).await;
-        let node = env.start_node(env.long_timeout_config()).await;
+        let node = env.start_node(env.node_config()).await;
         let is_single = provider.second_signature.is_some();
 
         let count = provider.recipients_max + 10;
@@ -259,7 +259,7 @@ async fn mail_from_a_fixed_sender_is_signed_only_for_the_tenant_that_owns_it() {
     let (env, remote) = AMAZON_SES_RULES
         .start_env_and_smart_host(", sender: relay@shop.example", &keys)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let message = SAMPLE_MESSAGE.replace("Ann <ann@shop.example>", "b@else.example (Bj\u{f6}rn)");
     for message in [format!("{EXISTING_DKIM_SIGNATURE}{message}"), message] {
         let taken = deliver_and_get_accepted(&env, &remote, &message, |_| {}).await;

@@ -287,8 +287,8 @@ async fn ipv6_rejection_falls_back_to_ipv4() {
     let six =
         std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), env.free_loopback_port);
     if tokio::net::TcpListener::bind(six).await.is_err() {
-        // Skip the test, because this machine has no IPv6.
-        return;
+        // Many containers have no IPv6 and cannot get it, so this is never a failure.
+        return eprintln!("skipped: needs IPv6 on loopback");
     }
     let script = |verb: &str, nth: usize| match verb {
         "DOT" => reply_with(IPV6_REPLIES_AND_VERDICTS[nth].0),

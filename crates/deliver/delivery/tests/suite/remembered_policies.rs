@@ -1,9 +1,7 @@
 //! Tests MTA-STS policy caching: domains that share a host, policies that appear and change, and
 //! the copy stored in the queue.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use dns::{AddressAnswer, Answer};
 use proto::v1::Verdict;
@@ -102,27 +100,24 @@ async fn two_domains_that_share_a_host_each_have_their_own_policy() {
 #[tokio::test]
 async fn new_policy_applies_to_mail_queued_for_plaintext() {
     let mut env = TlsPolicyEnv::new().await;
-    let is_busy = Arc::new(AtomicBool::new(true));
-    let busy = is_busy.clone();
     // One deferral makes the node look the domain up again; then slow mail of another domain keeps
     // the only connection busy.
-    let script = move |verb: &str, nth| match (verb, nth) {
-        ("RCPT", 0) => ServerAction::Late(Duration::from_millis(300)),
+    let script = |verb: &str, nth| match (verb, nth) {
+        ("RCPT", 0) => reply_with("550 5.1.1 no such user"),
+        ("RCPT", 1) | ("DOT", 1) => ServerAction::Wait,
         ("DOT", 0) => reply_with("451 4.3.0 later"),
-        ("DOT", _) if busy.load(Ordering::Relaxed) => {
-            ServerAction::Late(Duration::from_millis(100))
-        }
         _ => ServerAction::Normal,
     };
     let remote = env.base.start_mx_host("a.test", script).await;
     env.base.set_mx("b.test", &[(10, "mx.a.test")]);
     let mut config = env.node_config();
-    let settings = config.settings.as_mut().unwrap();
-    (settings.connections_per_site, settings.reply_timeout) = (1, Duration::from_secs(5));
+    config.settings.as_mut().unwrap().connections_per_site = 1;
     let node = env.base.start_node(config).await;
+    // After this rejected message, the node routes mail for b.test without a lookup.
+    env.send_and_get_result("b.test").await;
     let first = env.base.queue.append("a.test", &["first"], SAMPLE_MESSAGE);
     eventually("the first message", || {
-        (remote.step_count("RCPT") == 1).then_some(())
+        (remote.step_count("RCPT") == 2).then_some(())
     })
     .await;
     let arriving = |domain, at| {
@@ -134,11 +129,14 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
     };
     let others: Vec<_> = (1..=12).map(|at| arriving("b.test", at)).collect();
     let waiting = arriving("a.test", 100);
+    // This message follows the others on the lease stream, so the node has then routed them.
+    env.send_and_get_result("nowhere.test").await;
+    remote.proceed();
     env.base.queue.wait_for_results(first, 0).await;
 
     env.publish_policy("a.test", "enforce", "mx.a.test").await;
     assert_eq!(env.send_and_get_result("a.test").await.enhanced, "4.7.4");
-    is_busy.store(false, Ordering::Relaxed);
+    remote.proceed();
     for id in others {
         assert_eq!(
             env.base.queue.wait_for_results(id, 0).await[0].verdict(),
@@ -149,7 +147,7 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
     // the new policy are in backoff, returned to the queue.
     eventually("the message that waited", || {
         let state = env.base.queue.state.lock();
-        (state.released.contains(&waiting) || state.settled.len() == 15).then_some(())
+        (state.released.contains(&waiting) || state.settled.len() == 17).then_some(())
     })
     .await;
     assert!(

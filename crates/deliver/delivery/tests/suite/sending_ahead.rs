@@ -11,7 +11,7 @@ use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
 use crate::pacing::load_pacing_config;
 use crate::support::remote::{ScriptedHost, ServerAction, reply_with};
-use crate::support::{RunningNode, TEST_TIMEOUT, TestEnv, eventually, verdicts};
+use crate::support::{RunningNode, TestEnv, eventually, verdicts};
 
 const MESSAGES: usize = 4;
 
@@ -53,13 +53,8 @@ impl Backlog {
         change: impl FnOnce(&mut TestEnv, &mut DeliveryNodeConfig),
     ) -> Backlog {
         let mut env = TestEnv::new().await;
-        // The late greeting lets all items reach the node before the first is sent.
-        let script = move |verb: &str, nth| match (verb, nth) {
-            ("CONNECT", 0) => ServerAction::Late(Duration::from_millis(100)),
-            _ => script(verb, nth),
-        };
         let remote = env.start_mx_host("d.test", script).await;
-        let mut config = env.long_timeout_config();
+        let mut config = env.node_config();
         config.settings.as_mut().unwrap().connections_per_site = 1;
         change(&mut env, &mut config);
         let append = |number: usize| {
@@ -310,15 +305,9 @@ async fn mishandled_envelope_is_resent_in_the_same_attempt() {
 
 #[tokio::test]
 async fn slow_reply_does_not_hold_the_next_item() {
-    let backlog = Backlog::start_with(once("DOT", 1, ServerAction::Hang), |_, config| {
-        let settings = config.settings.as_mut().unwrap();
-        settings.drain_timeout = 3 * TEST_TIMEOUT;
-        settings.final_reply_timeout = 3 * TEST_TIMEOUT;
-    })
-    .await;
+    let backlog = Backlog::start(once("DOT", 1, ServerAction::Hang)).await;
     backlog.wait_for_second_dot().await;
-    // A draining node releases an item as soon as no connection has it. The drain timeout would
-    // release it too, but must not be what ends the wait.
+    // A draining node releases an item as soon as no connection has it.
     backlog.node.shutdown.cancel();
     backlog.wait_for_release(2).await;
     assert_eq!(backlog.env.queue.settle_count(), 1);
@@ -343,14 +332,18 @@ async fn slow_reply_to_an_envelope_sent_ahead_keeps_the_connection() {
 
 #[tokio::test]
 async fn fenced_node_sends_no_dot_for_an_envelope_sent_ahead() {
-    let late = ServerAction::Late(Duration::from_millis(1800));
-    let backlog = Backlog::start_with(once("DATA", 2, late), |_, config| {
-        config.keepalive_interval = Duration::from_millis(100);
-        config.fence_after = Duration::from_secs(1);
+    let backlog = Backlog::start_with(once("DATA", 2, ServerAction::Wait), |env, config| {
+        let settings = config.settings.take();
+        *config = DeliveryNodeConfig {
+            settings,
+            ..env.config_with_short_leases()
+        };
     })
     .await;
     backlog.wait_for_second_dot().await;
     backlog.env.queue.state.lock().ignores_sessions = true;
+    backlog.node.wait_until_fenced().await;
+    backlog.remote.proceed();
     backlog.wait_for_release(2).await;
     assert_eq!(backlog.remote.step_count("DOT"), 2);
 }

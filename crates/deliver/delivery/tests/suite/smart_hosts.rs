@@ -35,7 +35,7 @@ async fn unreadable_header_defers_instead_of_using_another_route() {
     env.load_manifests(TENANT_SMART_HOST_MANIFEST);
     let provider = env.start_host("one.test", accept_all_commands).await;
     let mx = env.start_mx_host("d.test", accept_all_commands).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     env.queue.state.lock().failing_fetches = 1;
     let large = format!(
         "{SAMPLE_MESSAGE}{}",
@@ -64,7 +64,7 @@ async fn recipients_beyond_the_daily_limit_go_to_the_second_host() {
     env.load_manifests(DAILY_QUOTA_MANIFEST);
     let first = env.start_host("one.test", accept_all_commands).await;
     let second = env.start_host("two.test", accept_all_commands).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["a", "b", "c"], SAMPLE_MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Delivered, Delivered, Deferred]);
@@ -117,7 +117,7 @@ async fn a_tenants_rate_for_a_shared_smart_host_limits_only_its_own_mail() {
         "messagesPerHour: 1",
     ));
     let host = env.start_host("one.test", accept_all_commands).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let first = env.queue.append("d.test", &["first"], SAMPLE_MESSAGE);
     assert_eq!(
         verdicts(&env.queue.wait_for_results(first, 0).await),
@@ -141,7 +141,7 @@ async fn tenant_smart_host_pause_does_not_affect_other_tenants() {
         _ => ServerAction::Normal,
     };
     let _host = env.start_host("one.test", refuses_first).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["first"], SAMPLE_MESSAGE);
     assert_eq!(
         verdicts(&env.queue.wait_for_results(id, 0).await),

@@ -84,7 +84,7 @@ async fn mail_is_spread_over_the_addresses_but_own_servers_are_reached_directly(
             .await;
     let host = env.start_mx_host("far.test", accept_all).await;
     let store = env.start_host("store.test", accept_all).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let results = send(&env, "far.test", MESSAGE_COUNT).await;
     assert_eq!(peer_names(&host), [FIRST, SECOND]);
     for source in [FIRST, "192.0.2.2"] {
@@ -109,7 +109,7 @@ async fn a_receiver_that_blocks_one_address_gets_all_mail_from_the_other() {
         ("DOT", reply_with(listed)),
     ];
     let mut env = env_with_sources(BOTH).await;
-    let mut config = env.long_timeout_config();
+    let mut config = env.node_config();
     // The hanging connections never end by themselves.
     config.settings.as_mut().unwrap().drain_timeout = std::time::Duration::ZERO;
     let node = env.start_node(config).await;
@@ -131,7 +131,7 @@ async fn a_receiver_that_blocks_one_address_gets_all_mail_from_the_other() {
 async fn only_failures_of_an_address_are_tried_from_others() {
     let sources = Vec::from_iter((1..=5).map(|n| format!("{{address: 127.0.1.{n}}}")));
     let mut env = env_with_sources(&sources.join(", ")).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let cases = [
         ("RCPT", reply_with("550 5.1.1 no such user"), Failed, 1),
         ("RCPT", reply_with("452 4.2.2 mailbox full"), Deferred, 1),
@@ -160,7 +160,7 @@ async fn only_failures_of_an_address_are_tried_from_others() {
 #[tokio::test]
 async fn no_recipient_is_offered_again_after_a_final_reply() {
     let mut env = env_with_sources(BOTH).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let listed = "554 5.7.1 Client host blocked using zen.spamhaus.org";
     let cases = [
         ("a.test", ServerAction::Normal, Delivered),
@@ -189,7 +189,7 @@ async fn a_paused_sender_does_not_escape_to_another_address() {
         let is_loud = mail.to.iter().any(|to| to.contains("loud@"));
         is_loud.then_some("451 4.7.28 too much mail from your domain")
     }));
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("far.test", &["loud"], MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred]);
@@ -217,7 +217,7 @@ async fn a_domain_that_rejects_every_address_gets_a_backoff() {
         let is_strict = mail.to.iter().any(|to| to.contains("@strict.test"));
         is_strict.then_some("554 5.7.1 Client host blocked using zen.spamhaus.org")
     }));
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     send(&env, "fine.test", MESSAGE_COUNT).await;
     // Both addresses reject each message, and ask for a backoff at the fifth.
     for _ in 0..5 {
@@ -242,7 +242,7 @@ async fn a_smart_host_gets_all_mail_from_the_first_address_that_it_answers() {
         let host = env.start_host("smart.test", accept_all).await;
         let hang_up = Arc::new(act_at("CONNECT", ServerAction::Disconnect));
         (host.state.lock().scripts_by_peer).insert(FIRST.parse().unwrap(), hang_up);
-        let node = env.start_node(env.long_timeout_config()).await;
+        let node = env.start_node(env.node_config()).await;
         assert_all_delivered_from(&send(&env, "far.test", MESSAGE_COUNT).await, SECOND);
 
         // These replies concern the account, so the third address is not tried.
@@ -267,7 +267,7 @@ async fn unusable_addresses_are_skipped() {
     );
     let mut env = env_with_sources(&sources).await;
     let host = env.start_mx_host("far.test", accept_all).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     assert_all_delivered_from(&send(&env, "far.test", MESSAGE_COUNT).await, SECOND);
     assert_eq!(peer_names(&host), [SECOND]);
     node.shut_down().await;
@@ -312,7 +312,7 @@ async fn mail_waits_for_its_gateway_without_an_attempt() {
     let other = env.start_mx_host("forbidden.test", accept_all).await;
     tokio::spawn(serve_socks(listener, host.address));
     env.set_secret("default/gw", "u", "no");
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
 
     let id = env.queue.append("far.test", &["x"], MESSAGE);
     let lane_pause = |is_start: bool| {
@@ -359,7 +359,7 @@ async fn a_gateway_is_not_asked_for_a_forbidden_next_hop() {
          gateway: {{protocol: PROXY, host: 127.0.0.1, port: {port}}}}}]}}}}\n"
     ));
     let _host = env.start_mx_host("inside.test", accept_all).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let result = send(&env, "inside.test", 1).await.remove(0);
     assert_eq!((result.verdict(), &*result.enhanced), (Deferred, "4.4.4"));
     listener.set_nonblocking(true).unwrap();

@@ -52,7 +52,7 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
     }
     env.keys = Arc::new(keys);
     env.start_mx_host("a.test", accept_all_commands).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let (before, after, late) = (
         DOMAINS_REMOVED_AT_MS - 1,
         DOMAINS_REMOVED_AT_MS + 1,
@@ -119,7 +119,7 @@ async fn smart_host_sender_in_another_tenants_domain_defers() {
         );
     }
     env.catalog = documents.build_catalog(&Catalog::default());
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred]);
@@ -154,7 +154,7 @@ async fn next_hop_networks_exempts_only_pool_smart_hosts() {
         env.load_manifests(&format!("{cluster}{route}"));
         env.set_mx("d.test", &[(10, "one.test")]);
         let server = env.start_host("one.test", accept_all_commands).await;
-        let node = env.start_node(env.long_timeout_config()).await;
+        let node = env.start_node(env.node_config()).await;
         let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
@@ -195,7 +195,7 @@ async fn loop_detection_blocks_own_cluster_but_not_others() {
                 _ => ServerAction::Normal,
             };
             let server = env.start_host("one.test", script).await;
-            let node = env.start_node(env.long_timeout_config()).await;
+            let node = env.start_node(env.node_config()).await;
             let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
             let results = env.queue.wait_for_results(id, 0).await;
             assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");

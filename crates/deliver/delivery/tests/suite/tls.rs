@@ -1,7 +1,5 @@
 //! Tests of opportunistic, failing and required TLS to next hops.
 
-use std::time::Duration;
-
 use proto::v1::Verdict;
 
 use crate::support::remote::{ServerAction, reply_with};
@@ -28,7 +26,7 @@ async fn opportunistic_tls_accepts_any_certificate() {
         env.queue.append("a.test", &["a"], SAMPLE_MESSAGE),
         env.queue.append("a.test", &["b"], large.clone()),
     ];
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     for id in ids {
         let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
@@ -176,9 +174,7 @@ async fn tls_connection_is_reused() {
             accept_all_commands,
         )
         .await;
-    let mut config = env.node_config();
-    config.idle_timeout = Duration::from_secs(10);
-    let node = env.start_node(config).await;
+    let node = env.start_node(env.node_config()).await;
     for name in ["a", "b", "c"] {
         let id = env.queue.append("a.test", &[name], SAMPLE_MESSAGE);
         env.queue.wait_for_results(id, 0).await;

@@ -181,7 +181,7 @@ async fn second_transaction_failure_keeps_first_result() {
         let id = env.queue.append(&domain, &["a", "b"], "x\r\n");
         cases.push((case, expected, id, remote, other));
     }
-    let node = env.start_node(env.node_config()).await;
+    let node = env.start_node(env.config_with_reply_timeouts()).await;
     for (case, expected, id, remote, other) in cases {
         let results = env.queue.wait_for_results(id, 0).await;
         let got = summarize_results(&results);
@@ -229,20 +229,14 @@ fn accept_one_recipient_then(
 #[tokio::test]
 async fn lease_loss_in_second_transaction_keeps_first_result() {
     let mut env = TestEnv::new().await;
-    let late = ServerAction::Late(Duration::from_millis(2_500));
-    let remote = env
-        .start_mx_host("d.test", accept_one_recipient_then("DATA", late))
-        .await;
-    let mut config = env.node_config();
-    (config.keepalive_interval, config.fence_after) =
-        (Duration::from_millis(100), Duration::from_millis(1_500));
-    if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = Duration::from_secs(10);
-    }
-    let node = env.start_node(config).await;
+    let script = accept_one_recipient_then("DATA", ServerAction::Wait);
+    let remote = env.start_mx_host("d.test", script).await;
+    let node = env.start_node(env.config_with_short_leases()).await;
     let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
     eventually("DATA", || (remote.step_count("DATA") == 2).then_some(())).await;
     env.queue.state.lock().ignores_sessions = true;
+    node.wait_until_fenced().await;
+    remote.proceed();
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(summarize_results(&results), ["Delivered 250", "Deferred 0"]);
     assert_eq!(remote.step_count("DOT"), 1, "no second one");
@@ -261,11 +255,7 @@ async fn crash_during_second_transaction_recovers_first_result() {
             .await;
         cases.push((verb, domain, remote, expected));
     }
-    let mut config = env.node_config();
-    if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = Duration::from_secs(60);
-        settings.final_reply_timeout = Duration::from_secs(60);
-    }
+    let config = env.node_config();
     let node = env.start_node(config.clone()).await;
     let mut sent = Vec::new();
     for (verb, domain, remote, expected) in cases {
@@ -302,7 +292,6 @@ async fn drain_timeout_settles_first_transaction() {
     let remote = env.start_mx_host("d.test", script).await;
     let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = Duration::from_secs(60);
         settings.drain_timeout = Duration::from_millis(300);
     }
     let node = env.start_node(config).await;

@@ -23,7 +23,7 @@ async fn each_recipient_gets_a_signed_link_in_its_own_transaction() {
         _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("a.test", rejects_second).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     // The body is too large to come with the lease.
     let body = format!("{}\r\n", "x".repeat(900)).repeat(1_200);
     let recipients = ["Ann", "gone", "bob"];
@@ -83,7 +83,7 @@ async fn recipients_that_do_not_fit_on_a_connection_are_retried_at_once() {
             _ => ServerAction::Normal,
         };
         let remote = env.start_mx_host("a.test", script).await;
-        let mut config = env.long_timeout_config();
+        let mut config = env.node_config();
         config.settings.as_mut().unwrap().messages_per_connection = limit;
         let node = env.start_node(config).await;
         let text = format!("{HEADER}\r\nx\r\n");
@@ -112,7 +112,7 @@ async fn other_mail_is_sent_unchanged() {
     let remote = env
         .start_mx_host("a.test", |_, _| ServerAction::Normal)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let own_link = format!("{HEADER}list-unsubscribe: <mailto:u@shop.example>\r\n");
     let own_signature = format!("DKIM-Signature: h=From:\r\n\tList-Unsubscribe; b=x\r\n{HEADER}");
     type Change = fn(&mut HandoutMessage);
@@ -154,7 +154,7 @@ async fn mail_has_no_link_before_version_6_and_waits_for_the_key_after() {
         let remote = env
             .start_mx_host("a.test", |_, _| ServerAction::Normal)
             .await;
-        let node = env.start_node(env.long_timeout_config()).await;
+        let node = env.start_node(env.node_config()).await;
         let text = format!("{HEADER}\r\nx\r\n");
         let id = env.queue.append("a.test", &["a"], text.clone());
         let results = env.queue.wait_for_results(id, 0).await;

@@ -26,7 +26,7 @@ async fn recipients_beyond_the_allowance_are_deferred_once_and_then_wait() {
     let remote = env
         .start_mx_host("a.test", |_, _| ServerAction::Normal)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("a.test", &["a", "b", "c"], MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Delivered, Delivered, Deferred]);
@@ -52,7 +52,7 @@ async fn rejections_are_reported_if_the_allowance_ends_between_transactions() {
         _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("a.test", rejects_all).await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("a.test", &["a", "b", "c"], MESSAGE);
     let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Failed, Failed, Deferred]);
@@ -67,7 +67,7 @@ async fn bounces_and_archive_copies_neither_use_nor_need_the_allowance() {
     let remote = env
         .start_mx_host("a.test", |_, _| ServerAction::Normal)
         .await;
-    let node = env.start_node(env.long_timeout_config()).await;
+    let node = env.start_node(env.node_config()).await;
     let send = async |to: &[&str], is_report, is_archive| {
         let id = env
             .queue

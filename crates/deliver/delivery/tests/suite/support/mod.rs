@@ -19,18 +19,14 @@ use resource::{Catalog, DeliverySettings, ProcessHostnames};
 use rpc::client::{ClientConfig, QueueClient};
 use rpc::{NodeTls, Role, pki};
 use rustls_pki_types::PrivateKeyDer;
+pub use test_support::eventually;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use queue::FakeQueue;
 use remote::{ScriptedHost, ServerAction};
-
-/// Timeout for test steps, long enough for any step on a busy machine.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Short timeout for next-hop connections and replies, so that tests with hanging hosts finish
-/// quickly.
-pub const SHORT_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
+use test_support::{DEADLINE, NEVER, SHORT_TIMEOUT};
 
 pub struct TestEnv {
     pub dir: tempfile::TempDir,
@@ -81,17 +77,19 @@ impl TestEnv {
         self.catalog = resource::compile_files_to_catalog(vec![("t.yaml".into(), text)]).unwrap();
     }
 
+    /// Returns a config in which no timeout expires.
     pub fn node_config(&self) -> DeliveryNodeConfig {
         let settings = DeliverySettings {
-            connect_timeout: SHORT_REPLY_TIMEOUT,
-            reply_timeout: SHORT_REPLY_TIMEOUT,
-            final_reply_timeout: SHORT_REPLY_TIMEOUT,
-            drain_timeout: Duration::from_secs(5),
+            connect_timeout: NEVER,
+            reply_timeout: NEVER,
+            final_reply_timeout: NEVER,
+            drain_timeout: NEVER,
             ..DeliverySettings::default()
         };
         DeliveryNodeConfig {
             smtp_port: self.free_loopback_port,
             settings: Some(settings),
+            idle_timeout: NEVER,
             ..DeliveryNodeConfig::new(
                 "d1",
                 ProcessHostnames::from_explicit_name("relay.test"),
@@ -100,21 +98,28 @@ impl TestEnv {
         }
     }
 
-    /// Returns a config with timeouts long enough for a busy machine.
-    pub fn long_timeout_config(&self) -> DeliveryNodeConfig {
+    /// Returns a config in which the node gives up on a host that hangs.
+    pub fn config_with_reply_timeouts(&self) -> DeliveryNodeConfig {
         let mut config = self.node_config();
         let settings = config.settings.as_mut().unwrap();
-        settings.connect_timeout = TEST_TIMEOUT;
-        settings.reply_timeout = TEST_TIMEOUT;
-        settings.final_reply_timeout = TEST_TIMEOUT;
+        (settings.reply_timeout, settings.final_reply_timeout) = (SHORT_TIMEOUT, SHORT_TIMEOUT);
         config
+    }
+
+    /// Returns a config in which the node soon loses a lease session that the queue ignores.
+    pub fn config_with_short_leases(&self) -> DeliveryNodeConfig {
+        DeliveryNodeConfig {
+            keepalive_interval: Duration::from_millis(100),
+            fence_after: SHORT_TIMEOUT,
+            ..self.node_config()
+        }
     }
 
     /// Starts a delivery node and waits until it has its lease sessions.
     pub async fn start_node(&self, config: DeliveryNodeConfig) -> RunningNode {
         let running = self.spawn_node(config);
         let mut ready = running.ready.clone();
-        tokio::time::timeout(TEST_TIMEOUT, ready.wait_for(|ready| *ready))
+        tokio::time::timeout(DEADLINE, ready.wait_for(|ready| *ready))
             .await
             .expect("ready in time")
             .unwrap();
@@ -254,10 +259,15 @@ pub struct RunningNode {
 }
 
 impl RunningNode {
+    /// Waits until the node has lost a lease session.
+    pub async fn wait_until_fenced(&self) {
+        eventually("fenced", || (!*self.ready.borrow()).then_some(())).await;
+    }
+
     /// Shuts the node down gracefully.
     pub async fn shut_down(self) {
         self.shutdown.cancel();
-        tokio::time::timeout(TEST_TIMEOUT, self.task)
+        tokio::time::timeout(DEADLINE, self.task)
             .await
             .expect("leaves in time")
             .unwrap()
@@ -276,25 +286,4 @@ fn issue_node_tls(dir: &Path, role: Role, name: &str) -> Arc<NodeTls> {
 /// Returns the verdict of each recipient result.
 pub fn verdicts(results: &[proto::v1::RecipientResult]) -> Vec<proto::v1::Verdict> {
     results.iter().map(|one| one.verdict()).collect()
-}
-
-/// Polls `check` until it returns a value. Panics with `what` on timeout.
-pub async fn eventually<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
-    eventually_within(TEST_TIMEOUT, what, check).await
-}
-
-/// Like [`eventually`], with another timeout.
-pub async fn eventually_within<T>(
-    timeout: Duration,
-    what: &str,
-    mut check: impl FnMut() -> Option<T>,
-) -> T {
-    let until = tokio::time::Instant::now() + timeout;
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(tokio::time::Instant::now() < until, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }

@@ -97,7 +97,7 @@ impl TlsPolicyEnv {
         DeliveryNodeConfig {
             tls_ca: Some(self.base.dir.path().join("known.pem")),
             policy_port: self.base.free_loopback_port,
-            ..self.base.long_timeout_config()
+            ..self.base.node_config()
         }
     }
 

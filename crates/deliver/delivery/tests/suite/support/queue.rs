@@ -49,8 +49,10 @@ pub struct FakeQueueState {
     pub delivery_nodes: u32,
     /// If set, keepalives and new sessions get no response.
     pub ignores_sessions: bool,
-    /// If set, settle requests are ignored.
-    pub ignores_settles: bool,
+    /// The number of keepalives that got a response.
+    pub keepalives: usize,
+    /// If set, settle requests are only counted here.
+    pub ignored_settles: Option<usize>,
     /// If set, requests for an early retry are only counted here, and the items are not leased.
     pub retry_requests: Option<usize>,
     stream: Option<mpsc::UnboundedSender<Result<LeaseEvents, Status>>>,
@@ -208,20 +210,27 @@ impl FakeQueue {
 
 impl FakeQueueState {
     fn send_event(&self, what: What) {
-        if let Some(stream) = &self.stream {
+        self.send_events(vec![what]);
+    }
+
+    fn send_events(&self, events: Vec<What>) {
+        if let Some(stream) = self.stream.as_ref().filter(|_| !events.is_empty()) {
+            let events = events.into_iter().map(|what| LeaseEvent {
+                shard: 0,
+                what: Some(what),
+            });
             let _ = stream.send(Ok(LeaseEvents {
-                events: vec![LeaseEvent {
-                    shard: 0,
-                    what: Some(what),
-                }],
+                events: events.collect(),
             }));
         }
     }
 
+    /// Small items go out in one frame, so that the node has a whole backlog before it connects.
     fn lease_waiting_items(&mut self) {
+        let mut events = Vec::new();
         while self.credit > 0 && self.session > 0 && self.stream.is_some() {
             let Some(mut handout) = self.waiting.pop_front() else {
-                return;
+                break;
             };
             self.credit -= 1;
             self.token += 1;
@@ -230,8 +239,13 @@ impl FakeQueueState {
                 message_id_of(&handout.item).unwrap(),
                 (handout.clone(), self.token),
             );
-            self.send_event(What::Handout(handout));
+            let ends_frame = handout.body.len() > 1024;
+            events.push(What::Handout(handout));
+            if ends_frame {
+                self.send_events(std::mem::take(&mut events));
+            }
         }
+        self.send_events(events);
     }
 
     fn handle_frame(&mut self, frame: LeaseFrame) {
@@ -289,6 +303,7 @@ impl FakeQueueState {
                 self.lease_waiting_items();
             }
             Asked::Keepalive(keep) if !self.ignores_sessions => {
+                self.keepalives += 1;
                 self.send_event(What::KeptAlive(KeptAlive {
                     session: keep.session,
                     sequence: keep.sequence,
@@ -337,7 +352,8 @@ impl fake_queue::FakeQueueBehaviour for FakeQueueHandler {
 
     fn settle(&self, request: SettleRequest) -> Reaction<SettleAnswer> {
         let mut state = self.0.lock();
-        if state.ignores_settles {
+        if let Some(count) = &mut state.ignored_settles {
+            *count += 1;
             return Reaction::Nothing;
         }
         if request.release {
