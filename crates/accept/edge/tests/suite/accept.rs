@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use test_support::{DEADLINE, SHORT_TIMEOUT, eventually};
+
 use crate::world::{EdgeFixture, SmtpTestClient, catalog};
 
 /// A complete header that needs no repair.
@@ -81,13 +83,12 @@ async fn no_250_before_queue_responds() {
 
 #[tokio::test]
 async fn queue_outcomes_map_to_smtp_replies() {
-    let world = EdgeFixture::with_config(|_| {}, Duration::from_secs(1)).await;
+    let world = EdgeFixture::new().await;
     let mut client = world.connect_and_ehlo().await;
     for (sender, reply) in [
         ("full", "452 4.3.1"),
         ("stale", "451 4.3.0"),
         ("conflict", "451 4.3.0"),
-        ("busy", "451 4.3.0"),
         ("good", "250 2.0.0"),
     ] {
         let response = client
@@ -100,11 +101,21 @@ async fn queue_outcomes_map_to_smtp_replies() {
         assert!(response.starts_with(reply), "{sender}: {response}");
     }
     assert_eq!(world.store.messages().len(), 1);
-    // The queue never answers, so the connection closes without a reply.
-    let response = client
-        .send_mail("never@client.example", &["b@else.example"], b"a: b\r\n\r\n")
-        .await;
-    assert_eq!(response, "");
+}
+
+#[tokio::test]
+async fn append_deadline_defers_if_queue_is_busy_and_closes_if_it_is_silent() {
+    let world = EdgeFixture::with_config(|_| {}, SHORT_TIMEOUT).await;
+    let send = async |sender| {
+        let mut client = world.connect_and_ehlo().await;
+        client
+            .send_mail(sender, &["b@else.example"], b"a: b\r\n\r\n")
+            .await
+    };
+    let (busy, silent) = tokio::join!(send("busy@client.example"), send("never@client.example"));
+    assert!(busy.starts_with("451 4.3.0"), "{busy}");
+    assert_eq!(silent, "");
+    assert!(world.store.messages().is_empty());
 }
 
 /// Other servers accept nonstandard addresses (consecutive or trailing dots, an underscore in the
@@ -271,9 +282,7 @@ async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
         .begin_data("a@client.example", &["b@else.example"])
         .await;
     client.send(b"a: b\r\n\r\nfirst\r\n").await;
-    while world.store.chunk_count_per_upload().is_empty() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("a chunk", || world.store.chunk_count_per_upload().pop()).await;
     client.send(b"second\r\n.\r\n").await;
     assert!(client.read_reply().await.starts_with("250 "));
     let (facts, body) = world.store.messages().remove(0);
@@ -284,7 +293,7 @@ async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
         .begin_data("a@client.example", &["b@else.example"])
         .await;
     client.send(b"a: b\r\n\r\nfirst\r\n").await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    world.store.chunk_rejected.notified().await;
     client.send(b"second\r\n.\r\n").await;
     assert!(client.read_reply().await.starts_with("451 4.3.0"));
 }
@@ -299,9 +308,7 @@ async fn aborted_upload_is_discarded() {
             .begin_data("a@client.example", &["b@else.example"])
             .await;
         client.send(content.as_bytes()).await;
-        while world.store.chunk_count_per_upload().is_empty() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually("a chunk", || world.store.chunk_count_per_upload().pop()).await;
         if breaks_off {
             drop(client);
         } else {
@@ -309,13 +316,8 @@ async fn aborted_upload_is_discarded() {
             client.send(b"bare\n.\n").await;
             assert!(client.read_reply().await.starts_with("554 5.5.2"));
         }
-        tokio::time::timeout(Duration::from_secs(20), async {
-            while !world.store.chunk_count_per_upload().is_empty() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await
-        .expect("the queue is told");
+        let is_discarded = || world.store.chunk_count_per_upload().is_empty();
+        eventually("the queue is told", || is_discarded().then_some(())).await;
     }
     // The chunks of a queued message are kept, since they are its body.
     let mut client = world.connect_and_ehlo().await;
@@ -345,7 +347,7 @@ async fn a_drain_ends_idle_sessions_and_finishes_the_message_in_progress() {
     busy.send(b" and half\r\n.\r\n").await;
     assert!(busy.read_reply().await.starts_with("250 "));
     assert!(busy.read_to_end().await.starts_with("421 4.3.2"));
-    tokio::time::timeout(Duration::from_secs(5), drained)
+    tokio::time::timeout(DEADLINE, drained)
         .await
         .unwrap()
         .unwrap();
@@ -370,9 +372,7 @@ async fn stuck_session_is_aborted_after_drain_timeout() {
         .await;
     world.stop.cancel();
     let drained = world.edge.take().unwrap().wait_until_drained();
-    tokio::time::timeout(Duration::from_secs(5), drained)
-        .await
-        .unwrap();
+    tokio::time::timeout(DEADLINE, drained).await.unwrap();
     assert_eq!(stuck.read_to_end().await, "");
 }
 
@@ -407,9 +407,7 @@ async fn session_limit_per_source_is_enforced() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(5), again)
-        .await
-        .unwrap();
+    tokio::time::timeout(DEADLINE, again).await.unwrap();
 }
 
 #[tokio::test]

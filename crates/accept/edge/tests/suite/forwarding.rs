@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use proto::version::SEND_OPTIONS;
+use test_support::DEADLINE;
 use tokio::runtime::Handle;
 
 use crate::world::{EdgeFixture, catalog};
@@ -18,7 +19,7 @@ spec: {domain: shop.example, inbound: {}, aliases: {catchAll: [ann@else.example]
 async fn without_the_srs_key_forwarded_mail_and_its_bounces_are_deferred() {
     for version in [SEND_OPTIONS - 1, SEND_OPTIONS] {
         let no_wait = |config: &mut edge::Config| config.storage_format_wait = Duration::ZERO;
-        let deadline = Duration::from_secs(30);
+        let deadline = DEADLINE;
         let world = EdgeFixture::start(Handle::current(), version, no_wait, deadline).await;
         world.catalog.send_replace(catalog(FORWARDING_DOMAIN_YAML));
         let mut client = world.connect_and_ehlo().await;

@@ -2,23 +2,27 @@
 
 use std::time::Duration;
 
+use test_support::NEVER;
+
 use crate::world::{EdgeFixture, SmtpTestClient};
 
 const LONG_APPEND_DEADLINE: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 async fn early_talker_is_rejected_and_waiting_client_is_greeted() {
-    let pause = Duration::from_millis(700);
-    let world = EdgeFixture::with_config(
-        |config| config.settings.greeting_pause = pause,
-        LONG_APPEND_DEADLINE,
-    )
-    .await;
+    let start = |pause| {
+        let adjust = move |config: &mut edge::Config| config.settings.greeting_pause = pause;
+        EdgeFixture::with_config(adjust, LONG_APPEND_DEADLINE)
+    };
+    let world = start(NEVER).await;
     let mut early = SmtpTestClient::connect(world.address).await;
     early.send(b"EHLO spam.example\r\n").await;
     let reply = early.read_reply().await;
     assert!(reply.starts_with("554 5.5.0"), "{reply}");
     assert_eq!(early.read_reply().await, "", "and the connection ends");
+
+    let pause = Duration::from_millis(700);
+    let world = start(pause).await;
     let began = std::time::Instant::now();
     let mut patient = SmtpTestClient::connect(world.address).await;
     assert!(patient.read_reply().await.starts_with("220 "));

@@ -7,6 +7,7 @@ use edge::{Certificates, Config};
 use resource::AuthUse;
 use sasl::client::{Credentials, Exchange};
 use sasl::{Mechanism, ScramVerifier, line};
+use test_support::eventually;
 use test_support::log::LogCapture;
 use tokio::runtime::Handle;
 
@@ -331,13 +332,11 @@ async fn a_declared_listener_opens_and_closes_while_the_node_runs() {
     let world = start_edge_with_account(AuthUse::Optional, "").await;
     let port = free_port::free_port().unwrap();
     let becomes = async |open: bool| {
-        for _ in 0..1_000 {
-            if std::net::TcpStream::connect(("127.0.0.1", port)).is_ok() == open {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        panic!("the port never becomes open={open}");
+        let is_open = || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok();
+        eventually(&format!("open={open}"), || {
+            (is_open() == open).then_some(())
+        })
+        .await;
     };
     let pool = format!(
         "{}---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\

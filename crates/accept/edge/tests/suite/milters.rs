@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use test_support::{NEVER, eventually};
 
 use crate::world::border::*;
 use crate::world::milter::{FakeMilter, MilterHealth};
@@ -113,13 +114,8 @@ async fn rset_and_disconnect_abort_the_transaction() {
     let milter = FakeMilter::start().await;
     let fixture = InboundFixture::new(&milter.edge_pool_milters_yaml("")).await;
     let wait_for_aborts = async |count| {
-        let poll = async {
-            while milter.transcripts().len() < count {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
-        let aborted = tokio::time::timeout(Duration::from_secs(30), poll).await;
-        aborted.expect("the milter gets an abort");
+        let is_aborted = || (milter.transcripts().len() >= count).then_some(());
+        eventually("the milter gets an abort", is_aborted).await;
         assert!(milter.transcripts()[count - 1].ends_with("\nA\n"));
     };
     let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
@@ -415,11 +411,17 @@ async fn run_outage_under_load(on_failure: &str, outage: MilterHealth) {
     let fixture = InboundFixture::new(&pool).await;
     let replies = std::cell::RefCell::new(Vec::<(String, String)>::new());
     let (round, ended) = (CONCURRENT_SESSIONS * 3, std::cell::Cell::new(false));
+    let scanned = std::cell::Cell::new(0);
     let session = async |number: usize| {
         let mut client = fixture.connect_and_ehlo(BANK_SERVER_IP).await;
         for count in (0..).take_while(|_| !ended.get()) {
             let content = message_with_subject(&format!("{number} {count}"));
             let reply = send_until_refused(&mut client, &content).await;
+            if reply.starts_with("250 ")
+                && fixture.stored_message(&reply).text.contains("X-Scanned")
+            {
+                scanned.set(scanned.get() + 1);
+            }
             replies.borrow_mut().push((content, reply));
         }
     };
@@ -430,10 +432,13 @@ async fn run_outage_under_load(on_failure: &str, outage: MilterHealth) {
             (MilterHealth::Healthy, round),
         ] {
             milter.health.send_replace(health);
-            let until = replies.borrow().len() + more;
-            while replies.borrow().len() < until {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
+            // On a busy machine even a healthy milter can time out, and such a message does not count.
+            let count = || match health {
+                MilterHealth::Healthy => scanned.get(),
+                _ => replies.borrow().len(),
+            };
+            let until = count() + more;
+            eventually("more replies", || (count() >= until).then_some(())).await;
         }
         ended.set(true);
     };
@@ -499,7 +504,7 @@ async fn start_with_minimum_memory(milter: &FakeMilter, chunk_after: Duration) -
     };
     InboundFixture::with_config(
         STATE_MACHINE_VERSIONS[0],
-        &milter.edge_pool_milters_yaml(", mail: Inbound"),
+        &milter.edge_pool_milters_yaml(", mail: Inbound, timeoutSeconds: 300"),
         adjust,
     )
     .await
@@ -508,7 +513,7 @@ async fn start_with_minimum_memory(milter: &FakeMilter, chunk_after: Duration) -
 #[tokio::test]
 async fn oversized_buffered_messages_do_not_block_other_mail() {
     let milter = FakeMilter::start().await;
-    let fixture = start_with_minimum_memory(&milter, Duration::from_secs(120)).await;
+    let fixture = start_with_minimum_memory(&milter, NEVER).await;
     let content = message_of_size(3 << 20);
     let mut clients = Vec::new();
     for _ in 0..6 {
@@ -546,8 +551,10 @@ async fn stalled_client_loses_memory_to_waiting_clients() {
     fixture.stored_message(&stalled_client.send_command(".").await);
 
     stalled_client.begin_data(BANK_SENDER, RECIPIENTS).await;
-    stalled_client.send(content.as_bytes()).await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    // This exceeds the socket buffers, so the edge has buffered part of it when the write ends.
+    stalled_client
+        .send(message_of_size(12 << 20).as_bytes())
+        .await;
     fixture
         .send_and_assert_accepted(BANK_SERVER_IP, RECIPIENTS, &content)
         .await;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use edge::{Certificates, ClientAddressSource, Config};
 use resource::ClientAddress;
+use test_support::NEVER;
 use tokio::net::TcpStream;
 
 use crate::tls::{tls_handshake, write_certificate};
 use crate::world::{EdgeFixture, SmtpTestClient};
 
-const TIMEOUT_NEVER_REACHED: Duration = Duration::from_secs(120);
 const MINIMAL_MESSAGE: &[u8] = b"a: b\r\n\r\n";
 /// A sender address that the default test config permits to relay.
 const PERMITTED_SENDER: &str = "a@client.example";
@@ -61,7 +61,7 @@ fn proxy_v2_header(client: Option<[u8; 4]>) -> Vec<u8> {
 
 #[tokio::test]
 async fn relay_permission_uses_client_address_not_proxy_address() {
-    let world = EdgeFixture::with_config(trust_local_proxy, TIMEOUT_NEVER_REACHED).await;
+    let world = EdgeFixture::with_config(trust_local_proxy, NEVER).await;
     for (header, code) in [
         (proxy_v1_header("127.9.9.9"), "250 "),
         (proxy_v2_header(Some([127, 9, 9, 9])), "250 "),
@@ -104,11 +104,8 @@ async fn address_source_controls_network_permissions() {
         (ClientAddressSource::Missing, "550 5.7.1", true),
         (ClientAddressSource::MissingDefer, "451 4.7.1", true),
     ] {
-        let world = EdgeFixture::with_config(
-            |config| config.client_address = Some(source),
-            TIMEOUT_NEVER_REACHED,
-        )
-        .await;
+        let world =
+            EdgeFixture::with_config(|config| config.client_address = Some(source), NEVER).await;
         let response = external_rcpt_reply(b"", &world).await;
         assert!(response.starts_with(reply), "{source:?}: {response}");
         assert_eq!(
@@ -132,7 +129,7 @@ async fn address_source_controls_network_permissions() {
 
 #[tokio::test]
 async fn fragmented_header_and_pipelined_commands_are_handled() {
-    let world = EdgeFixture::with_config(trust_local_proxy, TIMEOUT_NEVER_REACHED).await;
+    let world = EdgeFixture::with_config(trust_local_proxy, NEVER).await;
     let mut client = SmtpTestClient::connect(world.address).await;
     for piece in proxy_v2_header(Some([127, 9, 9, 9])).chunks(5) {
         client.send(piece).await;
@@ -156,14 +153,14 @@ async fn trusted_proxy_without_header_gets_421() {
         (&b""[..], Duration::from_millis(300)),
         // The header timeout is longer than the test waits, so the 421 must be caused by the
         // invalid input.
-        (b"EHLO client.example\r\n", TIMEOUT_NEVER_REACHED),
-        (b"PROXY TCP4 nonsense\r\n", TIMEOUT_NEVER_REACHED),
+        (b"EHLO client.example\r\n", NEVER),
+        (b"PROXY TCP4 nonsense\r\n", NEVER),
     ] {
         let adjust = |config: &mut Config| {
             trust_local_proxy(config);
             config.proxy_header_timeout = header_timeout;
         };
-        let world = EdgeFixture::with_config(adjust, TIMEOUT_NEVER_REACHED).await;
+        let world = EdgeFixture::with_config(adjust, NEVER).await;
         let response = connect_with_header(first, &world).await.read_to_end().await;
         assert!(
             response.starts_with("421 4.3.5 "),
@@ -201,7 +198,7 @@ async fn proxy_header_is_read_before_tls_handshake() {
         config.certificates = Some(certificates);
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
     };
-    let world = EdgeFixture::with_config(adjust, TIMEOUT_NEVER_REACHED).await;
+    let world = EdgeFixture::with_config(adjust, NEVER).await;
     let implicit = world.edge.as_ref().unwrap().listen_addresses()[1];
     for (client, code) in [("127.9.9.9", "250 "), ("198.51.100.7", "550 ")] {
         let mut socket = TcpStream::connect(implicit).await.unwrap();
@@ -226,7 +223,7 @@ async fn per_source_limit_applies_to_clients_not_proxies() {
         one(config);
         trust_local_proxy(config);
     };
-    let world = EdgeFixture::with_config(proxied, TIMEOUT_NEVER_REACHED).await;
+    let world = EdgeFixture::with_config(proxied, NEVER).await;
     let mut open = Vec::new();
     for header in [
         proxy_v1_header("198.51.100.1"),
@@ -246,7 +243,7 @@ async fn per_source_limit_applies_to_clients_not_proxies() {
         one(config);
         config.client_address = Some(ClientAddressSource::Configured(ClientAddress::Unknown));
     };
-    let world = EdgeFixture::with_config(hidden, TIMEOUT_NEVER_REACHED).await;
+    let world = EdgeFixture::with_config(hidden, NEVER).await;
     let (_first, _second) = (
         world.connect_and_ehlo().await,
         world.connect_and_ehlo().await,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use test_support::NEVER;
 use test_support::smtp_server::{ServerAction, SmtpServer, Step, reply_with};
 use tokio::net::TcpListener;
 
@@ -128,9 +129,7 @@ const RCPT_OK_REPLY: &str = "250 2.1.5 recipient ok";
 #[tokio::test]
 async fn lmtp_target_is_greeted_with_lhlo() {
     let (target, commands) = start_mail_server().await;
-    let world =
-        start_call_forward_edge_with_protocol("LMTP", target.address, Duration::from_secs(30))
-            .await;
+    let world = start_call_forward_edge_with_protocol("LMTP", target.address, NEVER).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     assert_eq!(rcpt_reply_for_local_part(&world, "eve").await, refused);
     assert_eq!(commands.lock()[0], "LHLO mx.test");
@@ -139,7 +138,7 @@ async fn lmtp_target_is_greeted_with_lhlo() {
 #[tokio::test]
 async fn call_forward_results_are_applied_and_cached() {
     let (target, commands) = start_mail_server().await;
-    let world = start_call_forward_edge(target.address, Duration::from_secs(30)).await;
+    let world = start_call_forward_edge(target.address, NEVER).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     for (local, reply) in [
         ("ann", RCPT_OK_REPLY),
@@ -182,7 +181,7 @@ async fn call_forward_results_are_applied_and_cached() {
 #[tokio::test]
 async fn unreachable_or_slow_target_accepts_recipients() {
     let away = SocketAddr::from(([127, 0, 0, 1], free_port::free_port().unwrap()));
-    let world = start_call_forward_edge(away, Duration::from_secs(30)).await;
+    let world = start_call_forward_edge(away, NEVER).await;
     assert_eq!(
         rcpt_reply_for_local_part(&world, "eve").await,
         RCPT_OK_REPLY

@@ -35,10 +35,7 @@ async fn call_forward_requires_certificate_trusted_by_tls_ca() {
     );
     let declared = RELAY_DOMAIN_YAML_TEMPLATE.replace("INBOUND", &inbound);
     for (tls_ca, code) in [(Some(dir.path().join("tls.crt")), "550 "), (None, "250 ")] {
-        let adjust = |config: &mut edge::Config| {
-            config.tls_ca = tls_ca;
-            config.call_forward_timeout = Duration::from_secs(30);
-        };
+        let adjust = |config: &mut edge::Config| config.tls_ca = tls_ca;
         let world = EdgeFixture::with_config(adjust, QUEUE_APPEND_DEADLINE).await;
         world.catalog.send_replace(catalog(&declared));
         let mut client = world.connect_and_ehlo().await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use proto::v1::MessageFacts;
 use proto::version::SEND_OPTIONS;
+use test_support::DEADLINE;
 use tokio::runtime::Handle;
 
 use crate::world::{EdgeFixture, catalog};
@@ -14,7 +15,7 @@ const CONTENT: &[u8] = b"From: ann@shop.example\r\nSubject: Hi\r\n\r\nHello\r\n"
 /// settings, and `aliases` are that domain's entries.
 async fn start(version: u32, outbound: &str, aliases: &str) -> EdgeFixture {
     let no_wait = |config: &mut edge::Config| config.storage_format_wait = Duration::ZERO;
-    let world = EdgeFixture::start(Handle::current(), version, no_wait, Duration::from_secs(30));
+    let world = EdgeFixture::start(Handle::current(), version, no_wait, DEADLINE);
     let world = world.await;
     world.catalog.send_replace(catalog(&format!(
         "\

@@ -5,6 +5,7 @@ use std::time::Duration;
 use proto::v1::MessageFacts;
 use proto::version::SEND_OPTIONS;
 use sasl::Mechanism;
+use test_support::NEVER;
 
 use crate::logins;
 use crate::world::border::{
@@ -275,7 +276,7 @@ async fn an_old_format_defers_keys_and_send_times_and_drops_labels() {
 
 #[tokio::test]
 async fn a_message_with_options_waits_for_the_format_of_a_new_cluster() {
-    let patient = |config: &mut edge::Config| config.storage_format_wait = Duration::from_secs(60);
+    let patient = |config: &mut edge::Config| config.storage_format_wait = NEVER;
     let fixture = InboundFixture::with_config(SEND_OPTIONS - 1, "", patient).await;
     let content = with_fields(&format!("{LABELS}{KEY}")) + ".\r\n";
     let mut client = fixture.connect_and_ehlo(SUBMITTER_IP).await;

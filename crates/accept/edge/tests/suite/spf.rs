@@ -9,6 +9,7 @@ use dns::Resolver;
 use crate::logins::config_with_account;
 use crate::world::border::{BANK_MESSAGE, InboundFixture, STATE_MACHINE_VERSIONS};
 use crate::world::{SmtpTestClient, catalog};
+use test_support::skip;
 use test_support::spf_cases::{SpfTestCase, parse_scenarios};
 
 /// Python script that parses NUL-separated `Authentication-Results` fields with the `authres`
@@ -130,11 +131,6 @@ async fn assert_spf_suite_results(suite: &str, valid: usize, invalid: usize) {
     );
     match parse_with_authres(&fields) {
         Some(read) => assert_eq!(read, results),
-        // Write directly, because the test runner captures `eprintln!`.
-        None => std::io::stderr()
-            .write_all(
-                b"skipped: reading the fields with Python's authres; install python3-authres\n",
-            )
-            .unwrap(),
+        None => skip("reading the fields with Python's authres; install python3-authres"),
     }
 }

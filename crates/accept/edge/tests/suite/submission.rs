@@ -1,7 +1,6 @@
 //! Tests for nonconforming submissions from applications and devices.
 
-use std::time::Duration;
-
+use test_support::DEADLINE;
 use tokio::runtime::Handle;
 
 use crate::world::{DEFAULT_DOMAINS_YAML, EdgeFixture, SmtpTestClient, catalog};
@@ -87,7 +86,7 @@ async fn missing_helo_and_display_names_in_envelope_are_accepted() {
 
 /// Returns the stored header of a message that a permitted client sends under `outbound`.
 async fn stored_header(version: u32, outbound: &str, content: &str) -> String {
-    let timeout = Duration::from_secs(30);
+    let timeout = DEADLINE;
     let world = EdgeFixture::start(Handle::current(), version, |_| {}, timeout).await;
     let resources = DEFAULT_DOMAINS_YAML.replace("/8]", &format!("/8], {outbound}"));
     world.catalog.send_replace(catalog(&resources));

@@ -152,7 +152,11 @@ async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
         client.send(header.as_bytes()).await;
         stalled.push(client);
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    // This message waits for memory, so its reply comes after a stalled one has lost its own.
+    let mut waiting = fixture.connect_and_ehlo(SUBMITTER_IP).await;
+    waiting
+        .send_mail("a@client.example", &["b@else.example"], header.as_bytes())
+        .await;
     let ends = stalled
         .iter_mut()
         .map(|client| client.send_command("\r\nx\r\n."));

@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use edge::Certificates;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs;
 use rustls::{DigitallySignedStruct, HandshakeKind, SignatureScheme, SupportedProtocolVersion};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use test_support::{DEADLINE, NEVER, benchmark};
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -142,7 +143,7 @@ async fn connect_implicit_tls(address: SocketAddr, name: &str) -> TlsClient {
 async fn starttls_is_recorded_in_trace_and_origin() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path(), "mx.test");
-    let (world, _) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let (world, _) = start_edge_with_certificates(dir.path(), NEVER).await;
     let mut plain = world.connect_and_ehlo().await;
     assert_eq!(
         plain.send_command("STARTTLS").await,
@@ -182,7 +183,7 @@ async fn starttls_is_recorded_in_trace_and_origin() {
 async fn plaintext_commands_pipelined_after_starttls_are_discarded() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path(), "mx.test");
-    let (world, _) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let (world, _) = start_edge_with_certificates(dir.path(), NEVER).await;
     let mut plain = world.connect_and_ehlo().await;
     plain
         .send(b"STARTTLS\r\nEHLO evil.test\r\nMAIL FROM:<a@client.example>\r\n")
@@ -207,7 +208,7 @@ async fn certificate_reload_affects_only_new_handshakes() {
         write_certificate(&a, "a.test"),
         write_certificate(&b, "b.test"),
     );
-    let (world, address) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let (world, address) = start_edge_with_certificates(dir.path(), NEVER).await;
     let mut open = connect_implicit_tls(address, "a.test").await;
     assert_eq!(peer_certificate(&open), first);
     assert_eq!(
@@ -218,14 +219,15 @@ async fn certificate_reload_affects_only_new_handshakes() {
         .await;
 
     let second = write_certificate(&a, "a.test");
-    let until = tokio::time::Instant::now() + CERTIFICATE_RELOAD_TIMEOUT;
+    let written = Instant::now();
     while peer_certificate(&connect_implicit_tls(address, "a.test").await) != second {
         assert!(
-            tokio::time::Instant::now() < until,
-            "not in use after {CERTIFICATE_RELOAD_TIMEOUT:?}"
+            written.elapsed() < DEADLINE,
+            "the certificate is not in use"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    benchmark("the reload", written.elapsed(), CERTIFICATE_RELOAD_TIMEOUT);
     open.send(b"x: y\r\n\r\nz\r\n.\r\n").await;
     assert!(open.read_reply().await.starts_with("250 2.0.0 queued"));
     assert!(open.send_command("QUIT").await.starts_with("221 "));
@@ -252,7 +254,7 @@ async fn resumes(connector: &TlsConnector, address: SocketAddr) -> bool {
 #[tokio::test]
 async fn tls13_sessions_resume_on_every_edge_with_the_same_certificate() {
     let dir = tempfile::tempdir().unwrap();
-    let start = || start_edge_with_certificates(dir.path(), Duration::from_secs(30));
+    let start = || start_edge_with_certificates(dir.path(), NEVER);
     write_certificate(dir.path(), "mx.test");
     let ((_first, first), (_second, second)) = (start().await, start().await);
 
@@ -277,7 +279,7 @@ async fn tls13_sessions_resume_on_every_edge_with_the_same_certificate() {
 async fn message_of_several_chunks_arrives_unchanged_over_tls() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path(), "mx.test");
-    let (world, address) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let (world, address) = start_edge_with_certificates(dir.path(), NEVER).await;
     let body: String = (0..2500).map(|n| format!("{n:0900}\r\n")).collect();
     let content = format!("Subject: x\r\n\r\n{body}");
     let reply = connect_implicit_tls(address, "mx.test")
@@ -305,14 +307,15 @@ async fn starttls_is_offered_once_a_certificate_appears() {
     };
     assert!(starttls().await.starts_with("502 "));
     write_certificate(&dir.path().join("late"), "mx.test");
-    let until = tokio::time::Instant::now() + CERTIFICATE_RELOAD_TIMEOUT;
+    let written = Instant::now();
     while !starttls().await.starts_with("220 ") {
         assert!(
-            tokio::time::Instant::now() < until,
-            "not in use after {CERTIFICATE_RELOAD_TIMEOUT:?}"
+            written.elapsed() < DEADLINE,
+            "the certificate is not in use"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    benchmark("the reload", written.elapsed(), CERTIFICATE_RELOAD_TIMEOUT);
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use dns::{Answer, Resolver};
+use test_support::{benchmark, eventually};
 use tokio::net::UdpSocket;
 
 use crate::world::SmtpTestClient;
@@ -23,11 +24,7 @@ fn dsn_suppressed_per_recipient(stored: &StoredMessage) -> Vec<bool> {
 
 /// Polls until the condition holds.
 async fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(20), "{what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually(what, || holds().then_some(())).await;
 }
 
 #[tokio::test]
@@ -267,9 +264,9 @@ async fn streamed_mail_is_accepted_while_buffer_budget_is_exhausted() {
     }
     let content = message_of_size(100_000);
     for address in [BANK_SERVER_IP, SUBMITTER_IP] {
-        let taken = fixture.send_and_assert_accepted(address, &[REPORT_MODE_RECIPIENT], &content);
-        let taken = tokio::time::timeout(Duration::from_secs(10), taken).await;
-        assert!(taken.is_ok(), "mail of {address} waits");
+        fixture
+            .send_and_assert_accepted(address, &[REPORT_MODE_RECIPIENT], &content)
+            .await;
     }
 }
 
@@ -394,11 +391,7 @@ async fn name_servers_that_say_nothing_delay_mail_by_the_deadline_and_no_longer(
             &dkim_signed(BANK_MESSAGE),
         )
         .await;
-    assert!(
-        began.elapsed() < Duration::from_secs(2),
-        "{:?}",
-        began.elapsed()
-    );
+    benchmark("the delay", began.elapsed(), Duration::from_secs(2));
     stored.assert_results_contain(&[
         "iprev=temperror",
         "spf=temperror",

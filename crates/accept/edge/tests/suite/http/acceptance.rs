@@ -1,5 +1,9 @@
 //! Requests pass the same acceptance path as SMTP: content checks, milters, quota and options.
 
+use std::time::Duration;
+
+use test_support::DEADLINE;
+
 use super::*;
 use crate::world::milter::FakeMilter;
 
@@ -179,7 +183,7 @@ async fn a_key_field_replaces_only_the_implicit_key_of_an_sdk() {
 async fn an_old_format_defers_an_explicit_key_and_drops_an_implicit_one() {
     let no_wait = |config: &mut Config| config.storage_format_wait = Duration::ZERO;
     let version = proto::version::SEND_OPTIONS - 1;
-    let world = EdgeFixture::start(Handle::current(), version, no_wait, RESPONSE_TIMEOUT).await;
+    let world = EdgeFixture::start(Handle::current(), version, no_wait, DEADLINE).await;
     PLAIN_HTTP.apply(&world);
     let explicit = send_raw(&world, "Idempotency-Key: k\r\n", FROM).await;
     assert_eq!(explicit.status, 503, "{explicit:?}");

@@ -1,10 +1,11 @@
 //! Who may send: keys, signatures, the TLS rule, forwarded addresses and failed attempts.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use aws_lc_rs::{digest, hmac};
 use edge::Certificates;
+use test_support::DEADLINE;
 use test_support::log::LogCapture;
 use tokio::net::TcpStream;
 
@@ -150,7 +151,7 @@ async fn listeners_follow_the_pool_while_the_node_runs() {
         ..PLAIN_HTTP
     };
     https.apply_to_port(&world, port);
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let deadline = Instant::now() + DEADLINE;
     let socket = loop {
         match TcpStream::connect(("127.0.0.1", port)).await {
             Ok(socket) => break socket,

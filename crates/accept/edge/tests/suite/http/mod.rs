@@ -5,18 +5,14 @@ mod bodies;
 mod credentials;
 mod sending;
 
-use std::time::Duration;
-
 use edge::Config;
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
+use test_support::DEADLINE;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::runtime::Handle;
 
 use crate::world::{DEFAULT_DOMAINS_YAML, EdgeFixture, SmtpTestClient, catalog};
-
-/// A response that takes longer than this is considered lost.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn api_key(seed: u8) -> ApiKey {
     ApiKey::generate(AccountTag::new("default", "ann"), [seed; RANDOM_BYTES])
@@ -74,7 +70,7 @@ spec: {{username: ann, senders: [client.example], apiKeyHashes: ['{hash}']{accou
 
     async fn start(self, adjust: impl FnOnce(&mut Config)) -> EdgeFixture {
         let version = proto::version::STATE_MACHINE;
-        let world = EdgeFixture::start(Handle::current(), version, adjust, RESPONSE_TIMEOUT).await;
+        let world = EdgeFixture::start(Handle::current(), version, adjust, DEADLINE).await;
         self.apply(&world);
         world
     }
@@ -129,7 +125,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpTestClient<S> {
                 body: serde_json::from_str(&text).unwrap_or(Value::String(text)),
             }
         };
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, read).await;
+        let response = tokio::time::timeout(DEADLINE, read).await;
         response.expect("a response in time")
     }
 

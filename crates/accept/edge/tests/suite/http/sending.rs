@@ -1,5 +1,6 @@
 //! What a response says about its messages: refusals, batches, idempotency, and shutdown.
 
+use test_support::SHORT_TIMEOUT;
 use tokio::io::AsyncWriteExt;
 
 use super::*;
@@ -46,7 +47,7 @@ async fn refusals_have_their_status_and_name_the_field() {
 
 #[tokio::test]
 async fn unanswered_append_is_504() {
-    let (version, deadline) = (proto::version::SEND_OPTIONS, Duration::from_millis(500));
+    let (version, deadline) = (proto::version::SEND_OPTIONS, SHORT_TIMEOUT);
     let world = EdgeFixture::start(Handle::current(), version, |_| {}, deadline).await;
     PLAIN_HTTP.apply(&world);
     assert_eq!(send_as(&world, "never@client.example").await.status, 504);

@@ -18,6 +18,7 @@ use proto::v1::*;
 use resource::Catalog;
 use rpc::client::{ClientConfig, QueueClient};
 use rpc::{NodeTls, Role, pki};
+use test_support::{DEADLINE, NEVER};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -58,6 +59,8 @@ pub struct FakeQueueStore {
     pub slow_message_arrived: Arc<Notify>,
     /// While set, the fake queue rejects every chunk with `UploadGone`.
     pub reject_chunks: Arc<std::sync::atomic::AtomicBool>,
+    /// Notified when the fake queue rejects a chunk because of `reject_chunks`.
+    pub chunk_rejected: Arc<Notify>,
 }
 
 impl FakeQueueStore {
@@ -80,6 +83,7 @@ impl FakeQueueStore {
             }
             What::Chunk(chunk) => {
                 if self.reject_chunks.load(std::sync::atomic::Ordering::SeqCst) {
+                    self.chunk_rejected.notify_one();
                     return Some(AppendOutcome::UploadGone);
                 }
                 let id = ulid(&chunk.message).unwrap();
@@ -206,6 +210,14 @@ impl EdgeFixture {
             listen,
         );
         config.resolver = dns::Resolver::scripted(dns::ScriptedDns::new());
+        // A test shortens only the timeout that it means to hit.
+        config.proxy_header_timeout = NEVER;
+        config.handshake_timeout = NEVER;
+        config.call_forward_timeout = NEVER;
+        config.verify_timeout = NEVER;
+        config.chunk_flush_delay = NEVER;
+        config.storage_format_wait = NEVER;
+        config.settings.drain_timeout = NEVER;
         adjust(&mut config);
         let (catalog_tx, catalog_rx) = watch::channel(catalog(DEFAULT_DOMAINS_YAML));
         let stop = CancellationToken::new();
@@ -258,7 +270,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpTestClient<S> {
     pub async fn read_reply(&mut self) -> String {
         loop {
             let mut line = String::new();
-            let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_line(&mut line));
+            let read = tokio::time::timeout(DEADLINE, self.0.read_line(&mut line));
             match read.await.expect("a reply in time") {
                 Ok(n) if n > 0 && line.as_bytes().get(3) == Some(&b'-') => continue,
                 _ => return line.trim_end().to_owned(),
@@ -304,7 +316,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SmtpTestClient<S> {
     /// Reads until the server closes the connection.
     pub async fn read_to_end(mut self) -> String {
         let mut rest = String::new();
-        let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_to_string(&mut rest));
+        let read = tokio::time::timeout(DEADLINE, self.0.read_to_string(&mut rest));
         let _ = read.await.expect("the server closes");
         rest
     }
