@@ -130,7 +130,10 @@ impl Simulation {
             halves.find_map(|voters| {
                 let copies = voters.iter().filter(holds).count();
                 (!voters.is_empty() && copies * 2 <= voters.len()).then(|| {
-                    format!("entry {index} is acknowledged with {copies} durable copies among {voters:?}")
+                    format!(
+                        "entry {index} is acknowledged with {copies} durable copies among \
+                         {voters:?}"
+                    )
                 })
             })
         };

@@ -159,7 +159,12 @@ impl ReferenceModel {
     ) -> Result<(), String> {
         let held = self.rows.held_index().range(None, usize::MAX);
         let held: BTreeSet<ItemId> = held.into_iter().map(|(item, _)| item).collect();
-        let creates = |effect: &Effect| matches!(effect, Effect::Created { message } if before.creates == Some(*message));
+        let creates = |effect: &Effect| {
+            matches!(
+                effect,
+                Effect::Created { message } if before.creates == Some(*message)
+            )
+        };
         if effects.iter().any(creates)
             && let Some(item) = before.held.iter().find(|item| !held.contains(*item))
         {

@@ -270,7 +270,10 @@ impl ReferenceModel {
         token: LeaseToken,
     ) -> Result<(), String> {
         let held = self.item(item).is_some_and(|row| {
-            matches!(row.state, ItemState::Leased { session: s, token: t, .. } if s == session && t == token)
+            matches!(
+                row.state,
+                ItemState::Leased { session: s, token: t, .. } if s == session && t == token
+            )
         });
         if held || self.deliveries.was_lease_revoked(item, session) {
             Ok(())

@@ -14,7 +14,10 @@ use crate::scenarios;
 /// Builds the list of injectable bugs for one crate. Fails to compile unless every variant of the
 /// crate's mutation enum is listed or excepted.
 macro_rules! listed {
-    ($field:ident: $kind:ident $(except $($other:ident),+)?; $($name:ident: $search:expr, $what:literal;)+) => {{
+    (
+        $field:ident: $kind:ident $(except $($other:ident),+)?;
+        $($name:ident: $search:expr, $what:literal;)+
+    ) => {{
         const _: fn($kind) = |mutation| match mutation {
             $($kind::$name => {})+
             $($($kind::$other => {})+)?
@@ -170,7 +173,8 @@ pub fn all_bugs() -> Vec<Bug> {
         FailsSilently: Seeds(FaultProfile::Mixed),
             "an item fails, and nobody is told";
         TakesBackBlindly: Seeds(FaultProfile::Collect),
-            "an item whose body could not be read is taken back, though it was handed out on another stream";
+            "an item whose body could not be read is taken back, though it was handed out \
+             on another stream";
         TrustsOldRows: Seeds(FaultProfile::Clocks),
             "a leader that was replaced says that items which it never heard of are over";
         FollowsClockJump: Seeds(FaultProfile::Clocks),
@@ -193,7 +197,9 @@ pub fn all_bugs() -> Vec<Bug> {
             "each late item gets a delay notice of its own";
         HeadNotHandedOut: Scenario(scenarios::leased_item_has_a_digest_for_each_part),
             "a handout lacks the digest of the head";
-        OwnerOfMessage: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
+        OwnerOfMessage: Scenario(
+            scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields
+        ),
             "a handout names the message's owner instead of the item's";
         ReportOfFirstOwner: Scenario(scenarios::a_report_belongs_to_the_owner_of_its_recipients),
             "a report belongs to the message's owner instead of its recipients' owner";
@@ -241,7 +247,8 @@ pub fn all_bugs() -> Vec<Bug> {
         SendsUnderWrongSession: Seeds(FaultProfile::Clocks),
             "an item of a former lease session is sent under the one that lives";
         PastDotItemsNotClaimed: Seeds(FaultProfile::Mixed),
-            "a delivery node does not name what is past its dot when it asks for a new lease session";
+            "a delivery node does not name what is past its dot when it asks for a new \
+             lease session";
         FinalDotNotJournaled: Seeds(FaultProfile::Calm),
             "a final dot is sent, and the journal does not know of it";
         EnvelopeCountsAsFinalDot: Seeds(FaultProfile::Calm),
@@ -252,23 +259,35 @@ pub fn all_bugs() -> Vec<Bug> {
             "results are on their way to the queue, and not in the journal";
         ReleasesInDoubtItems: Seeds(FaultProfile::Clients),
             "a delivery node that leaves hands back what is past its final dot";
-        KeepaliveCountedFromResponse: Scenario(scenarios::a_keepalive_counts_from_when_it_was_sent),
+        KeepaliveCountedFromResponse: Scenario(
+            scenarios::a_keepalive_counts_from_when_it_was_sent
+        ),
             "a keepalive counts from when its answer came";
         RevokeIgnored: Scenario(scenarios::a_revoked_item_gets_no_final_dot),
             "a delivery node sends an item that the queue took back";
-        StaleSettleEndsCurrentAttempt: Scenario(scenarios::late_settle_response_does_not_end_next_attempt),
+        StaleSettleEndsCurrentAttempt: Scenario(
+            scenarios::late_settle_response_does_not_end_next_attempt
+        ),
             "the answer to an earlier settle ends the next attempt";
         ReleasesPartlyDeliveredItem: Scenario(scenarios::a_partly_delivered_item_is_settled),
             "an item is handed back although some recipients have it";
         StartsWhileLeaving: Scenario(scenarios::stopping_node_releases_new_items),
             "a delivery node that is leaving starts an attempt";
-        SignatureSharedAcrossMessages: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
+        SignatureSharedAcrossMessages: Scenario(
+            scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields
+        ),
             "two messages share a signature";
-        SignatureSharedAcrossTenants: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
+        SignatureSharedAcrossTenants: Scenario(
+            scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields
+        ),
             "items of two tenants share a signature";
-        SignatureIgnoresPrincipal: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
+        SignatureIgnoresPrincipal: Scenario(
+            scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields
+        ),
             "items with and without a principal share a signature";
-        SignatureIgnoresRewrittenFields: Scenario(scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields),
+        SignatureIgnoresRewrittenFields: Scenario(
+            scenarios::signature_is_scoped_to_message_owner_and_rewritten_fields
+        ),
             "next hops that rewrite different header fields get the same signature";
     });
     bugs.extend(listed! {

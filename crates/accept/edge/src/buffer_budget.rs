@@ -151,8 +151,12 @@ impl BufferBudget {
         // Neither semaphore is ever closed.
         tokio::select! {
             biased;
-            Ok(more) = self.free.clone().acquire_many_owned(units) => MemoryWaitOutcome::Memory(more),
-            Ok(right) = self.overdraft.clone().acquire_owned() => MemoryWaitOutcome::Overdraft(right),
+            Ok(more) = self.free.clone().acquire_many_owned(units) => {
+                MemoryWaitOutcome::Memory(more)
+            }
+            Ok(right) = self.overdraft.clone().acquire_owned() => {
+                MemoryWaitOutcome::Overdraft(right)
+            }
             () = tokio::time::sleep(MEMORY_WAIT_TIMEOUT) => MemoryWaitOutcome::Nothing,
         }
     }

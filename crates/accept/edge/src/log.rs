@@ -55,7 +55,8 @@ impl SessionLogger<'_> {
             dmarc = findings.dmarc,
             block_list = findings.block_list.as_deref(),
             milter = findings.milter.as_deref(),
-            held = findings.hold_reason.as_deref().map(|reason| self.detail.redact(reason).to_string()),
+            held = (findings.hold_reason.as_deref())
+                .map(|reason| self.detail.redact(reason).to_string()),
             seconds,
             "message accepted"
         );

@@ -81,7 +81,11 @@ impl PasswordChecker {
             verifiers.position(|one| one.matches_password(password.expose()))
         });
         let found = check.await.inspect_err(|error| {
-            tracing::error!(%error, "password check failed with an internal error; returning a temporary failure to the client");
+            tracing::error!(
+                %error,
+                "password check failed with an internal error; returning a temporary failure \
+                 to the client",
+            );
         });
         let Some(found) = found?.filter(|found| *found < own.len()) else {
             return Ok(None);

@@ -70,7 +70,9 @@ pub(crate) async fn publish_readiness(
         tokio::select! {
             () = node.draining.cancelled() => break,
             _ = topology.changed() => {}
-            changed = catalog.changed() => if changed.is_err() { tokio::time::sleep(READINESS_CHECK_INTERVAL).await },
+            changed = catalog.changed() => {
+                if changed.is_err() { tokio::time::sleep(READINESS_CHECK_INTERVAL).await }
+            }
             () = tokio::time::sleep(READINESS_CHECK_INTERVAL) => {}
         }
     }

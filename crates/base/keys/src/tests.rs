@@ -244,12 +244,22 @@ proptest! {
     fn errors_never_leak_key_material(
         bytes in proptest::collection::vec(any::<u8>(), 12..200),
         label in "(RSA |EC |ENCRYPTED |)(PRIVATE|PUBLIC) KEY|CERTIFICATE",
-        (form, cut, changed) in (any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<prop::sample::Index>()),
+        (form, cut, changed) in (
+            any::<prop::sample::Index>(),
+            any::<prop::sample::Index>(),
+            any::<prop::sample::Index>(),
+        ),
         with in "[ -~]",
     ) {
         let secret = base64::encode(&bytes);
         // Also test a key with a partly valid structure.
-        let key = encode_element(TAG_SEQUENCE, &[&encode_element(TAG_INTEGER, &[&[0]]), &encode_element(TAG_OCTET_STRING, &[&bytes])]);
+        let key = encode_element(
+            TAG_SEQUENCE,
+            &[
+                &encode_element(TAG_INTEGER, &[&[0]]),
+                &encode_element(TAG_OCTET_STRING, &[&bytes]),
+            ],
+        );
         for der in [&bytes, &key] {
             let secrets = [secret.clone(), base64::encode(der)];
             let all = mangled_variants(&encode_pem(&label, der));

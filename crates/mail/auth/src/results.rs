@@ -62,7 +62,8 @@ impl AuthResults {
         let dmarc = self.dmarc();
         (dmarc.disposition == Policy::Reject).then(|| match &dmarc.domain {
             Some(domain) => format!(
-                "Rejected by the DMARC policy of {domain} (p=reject): the message did not pass SPF or DKIM for that domain"
+                "Rejected by the DMARC policy of {domain} (p=reject): the message did not pass \
+                 SPF or DKIM for that domain"
             ),
             None => format!(
                 "DMARC cannot be evaluated: {}",

@@ -3,7 +3,8 @@
 use crate::reply::{EnhancedCode, Reply};
 
 macro_rules! table {
-    ($($(#[$doc:meta])* $name:ident = $code:literal ($class:literal, $subject:literal, $detail:literal) $text:literal,
+    ($($(#[$doc:meta])* $name:ident = $code:literal
+        ($class:literal, $subject:literal, $detail:literal) $text:literal,
         $cause:literal, $remedy:literal;)*) => {
         impl Reply {
             $($(#[$doc])* pub fn $name() -> Reply {

@@ -167,13 +167,17 @@ impl Dsn<'_> {
     fn human_readable_part(&self) -> String {
         let mut text = format!("This is the mail system at {}.\r\n\r\n", self.reporting_mta);
         text.push_str(match self.action {
-            DsnAction::Failed => "Your message could not be delivered to the recipients below.\r\nNo further delivery attempts will be made.\r\n",
+            DsnAction::Failed => {
+                "Your message could not be delivered to the recipients below.\r\n\
+                 No further delivery attempts will be made.\r\n"
+            }
             DsnAction::Delayed => {
                 "Your message has not yet been delivered to the recipients below.\r\nDelivery \
                  will be retried. You do not need to resend the message.\r\n"
             }
             DsnAction::Relayed => {
-                "Your message was relayed to the next mail server for the recipients below.\r\nThat server will not send a delivery confirmation.\r\n"
+                "Your message was relayed to the next mail server for the recipients below.\r\n\
+                 That server will not send a delivery confirmation.\r\n"
             }
         });
         let _ = write!(

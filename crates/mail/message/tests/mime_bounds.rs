@@ -190,6 +190,12 @@ proptest! {
         eight_bit: bool,
         utf8_header: bool,
     ) {
-        assert_linear_output_and_memory(MessageTemplate([start, first, middle, second, end]), NextHopSupport { eight_bit, utf8_header });
+        assert_linear_output_and_memory(
+            MessageTemplate([start, first, middle, second, end]),
+            NextHopSupport {
+                eight_bit,
+                utf8_header,
+            },
+        );
     }
 }

@@ -176,8 +176,11 @@ fn any_text_part() -> impl Strategy<Value = (String, Vec<u8>)> {
 fn any_leaf_part() -> impl Strategy<Value = MimeTree> {
     let binary = proptest::collection::vec(1..=255_u8, 0..300);
     let binary = binary.prop_map(|bytes| {
-        let bytes = bytes.into_iter().filter(|b| !matches!(b, b'\r' | b'\n' | b'-'));
-        let head = "Content-Type: application/pdf\r\nContent-Disposition: attachment; filename=\"\u{dc}bersicht 1.pdf\"\r\n";
+        let bytes = bytes
+            .into_iter()
+            .filter(|b| !matches!(b, b'\r' | b'\n' | b'-'));
+        let head = "Content-Type: application/pdf\r\n\
+            Content-Disposition: attachment; filename=\"\u{dc}bersicht 1.pdf\"\r\n";
         (head.to_owned(), bytes.collect())
     });
     prop_oneof![3 => any_text_part(), 1 => binary]

@@ -1270,7 +1270,11 @@ impl Leader {
         if repeated && !planted(Bug::TakesBackBlindly) {
             return self.probe_lease(failure.item, failure.token, failure.session, cx);
         }
-        tracing::error!(message = %failure.item.message, number = failure.item.number, shard = self.shard, reason = failure.reason,
+        tracing::error!(
+            message = %failure.item.message,
+            number = failure.item.number,
+            shard = self.shard,
+            reason = failure.reason,
             "failed to read the message body for delivery; the item will be retried, and put on \
              hold after repeated failures. Check this node's disk, or move the shard's leadership \
              to another node to use that node's replica");
@@ -1381,8 +1385,13 @@ impl Leader {
         let active_version = cx.rows.shard_state().active_version();
         let is_old = stream.supported_version < active_version && !planted(Bug::OldNodeServed);
         if active_version >= queue::version::ALLOWED_BY_CONTROL && is_old {
-            tracing::warn!(node = %stream.node, shard = self.shard, knows = stream.supported_version, in_force = active_version,
-                "delivery node gets no mail because its postroad version does not support the active storage format; upgrade the delivery node");
+            tracing::warn!(
+                node = %stream.node,
+                shard = self.shard,
+                knows = stream.supported_version,
+                in_force = active_version,
+                "delivery node gets no mail because its postroad version does not support the \
+                 active storage format; upgrade the delivery node");
             let refused = v1::SessionNotOpened {
                 sequence: open.sequence,
                 leader_address: String::new(),
@@ -1392,7 +1401,11 @@ impl Leader {
                 .push_lease_event(id, self.shard, What::NotOpened(refused));
         }
         if open.holding.len() > LISTED_ITEMS_MAX {
-            tracing::error!(node = %stream.node, shard = self.shard, items = open.holding.len(), HOLDING_MAX = LISTED_ITEMS_MAX,
+            tracing::error!(
+                node = %stream.node,
+                shard = self.shard,
+                items = open.holding.len(),
+                HOLDING_MAX = LISTED_ITEMS_MAX,
                 "a connecting delivery node reported more deliveries in progress than the queue \
                  can track; those above the limit will be retried, so their mail may be delivered \
                   twice");

@@ -153,7 +153,8 @@ impl fmt::Display for UpgradeStatus {
                 left.as_secs().div_ceil(60)
             ),
             UpgradeStatus::Held => f.write_str(
-                "activation of the new storage format is on hold, so you can still roll back to the older release; run `postroad upgrade finish` to activate it",
+                "activation of the new storage format is on hold, so you can still roll back \
+                 to the older release; run `postroad upgrade finish` to activate it",
             ),
             UpgradeStatus::Behind(nodes) => write!(
                 f,

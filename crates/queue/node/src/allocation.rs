@@ -82,7 +82,9 @@ async fn run(
         let mut config_changed = false;
         let until = wake.unwrap_or_else(Instant::now).into();
         tokio::select! {
-            count = events.recv_many(&mut batch, EVENT_CHANNEL_CAPACITY) => if count == 0 { return },
+            count = events.recv_many(&mut batch, EVENT_CHANNEL_CAPACITY) => {
+                if count == 0 { return }
+            }
             Ok(()) = revision.changed() => config_changed = true,
             Ok(()) = leads.changed() => {}
             () = tokio::time::sleep_until(until), if wake.is_some() => {}

@@ -140,12 +140,19 @@ mod tests {
         /// its reservation.
         #[test]
         fn no_24_hours_have_more_than_the_limit(
-            requests in proptest::collection::vec((0u64..5 * HOUR_MS, 1u32..60, 0u64..HOUR_MS), 1..80), limit in 1u32..200,
+            requests in proptest::collection::vec(
+                (0u64..5 * HOUR_MS, 1u32..60, 0u64..HOUR_MS),
+                1..80,
+            ),
+            limit in 1u32..200,
         ) {
-            let (mut buckets, mut now, mut used) = (ReservedRecipients::default(), START_TIME_MS, Vec::new());
+            let (mut buckets, mut now, mut used) =
+                (ReservedRecipients::default(), START_TIME_MS, Vec::new());
             for (pause, wanted, later) in requests {
                 now += pause;
-                if let QuotaReservationResult::Some(granted, next) = reserve(buckets.clone(), limit, wanted, now) {
+                if let QuotaReservationResult::Some(granted, next) =
+                    reserve(buckets.clone(), limit, wanted, now)
+                {
                     prop_assert!(granted > 0 && granted <= wanted);
                     used.push((now + later, granted));
                     buckets = next;

@@ -119,7 +119,8 @@ pub(crate) async fn check_spf(
             spf::DNS_LOOKUPS_MAX
         )),
         _ if !changes => remedy.push(
-            "The error is in another SPF record that this record references. Ask its owner to fix it, or remove the term that references it."
+            "The error is in another SPF record that this record references. Ask its owner to \
+             fix it, or remove the term that references it."
                 .to_owned(),
         ),
         _ => {}

@@ -35,7 +35,9 @@ pub fn chart(title: &str, series: &[Series], bars: &[BarGroup]) -> Markup {
         @for bar in bars.iter().rev() {
             tr {
                 td { (bar.label) }
-                @for (value, href) in &bar.values { td.num { a href=(href) { (format_number(*value)) } } }
+                @for (value, href) in &bar.values {
+                    td.num { a href=(href) { (format_number(*value)) } }
+                }
             }
         }
     };
@@ -47,10 +49,14 @@ pub fn chart(title: &str, series: &[Series], bars: &[BarGroup]) -> Markup {
             }
             svg role="img" aria-label=(title) preserveAspectRatio="none"
                 viewBox={ "0 0 " (bars.len().max(1)) " " (CHART_HEIGHT) } {
-                @for (at, bar) in bars.iter().enumerate() { (render_bar_group(at, bar, series, highest)) }
+                @for (at, bar) in bars.iter().enumerate() {
+                    (render_bar_group(at, bar, series, highest))
+                }
             }
             div.axis {
-                @for bar in [bars.first(), bars.last()].into_iter().flatten() { span { (bar.label) } }
+                @for bar in [bars.first(), bars.last()].into_iter().flatten() {
+                    span { (bar.label) }
+                }
             }
         }
         details { summary { "Show data table" } (table(title, &headings, rows)) }

@@ -272,8 +272,12 @@ fn record_verification_results(results: &AuthResults, findings: &mut MessageChec
     ]
     .map(|(method, outcome)| {
         let result = outcome.as_str();
-        metrics::counter!("postroad_verification_results_total", "method" => method, "result" => result)
-            .increment(1);
+        metrics::counter!(
+            "postroad_verification_results_total",
+            "method" => method,
+            "result" => result,
+        )
+        .increment(1);
         Some(result)
     });
     (findings.spf, findings.dkim, findings.dmarc) = (spf, dkim, dmarc);

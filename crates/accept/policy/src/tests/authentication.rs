@@ -18,12 +18,16 @@ const REJECT_DISPOSITION: DmarcDisposition<'static> = DmarcDisposition::Reject {
 };
 
 fn modes_for_recipients(recipients: &[&str]) -> RecipientDmarcModes {
-    let files = DOMAINS_WITH_SPECS.iter().enumerate().map(|(n, (domain, spec))| {
-        let text = format!(
-            "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}}}\nspec: {{domain: '{domain}', {spec}}}\n"
-        );
-        (format!("{n}.yaml"), text)
-    });
+    let files = DOMAINS_WITH_SPECS
+        .iter()
+        .enumerate()
+        .map(|(n, (domain, spec))| {
+            let text = format!(
+                "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}}}\n\
+                 spec: {{domain: '{domain}', {spec}}}\n"
+            );
+            (format!("{n}.yaml"), text)
+        });
     let catalog = resource::compile_files_to_catalog(files.collect()).expect("good documents");
     let mut modes = RecipientDmarcModes::default();
     for recipient in recipients {

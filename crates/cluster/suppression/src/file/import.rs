@@ -126,10 +126,13 @@ fn import_json_records(
             header = names;
             reader = TableLayout::from_field_names(&header).map(|layout| {
                 let list = SendGridList::from_field_names(&header);
-                let implied = list.and_then(cause_implied_by_list).filter(|_| options.cause.is_none());
+                let implied = list
+                    .and_then(cause_implied_by_list)
+                    .filter(|_| options.cause.is_none());
                 if let Some((cause, name)) = implied {
                     warnings.insert(format!(
-                        "records that look like SendGrid's {name} list are imported with the cause {}; use --cause to override",
+                        "records that look like SendGrid's {name} list are imported with the \
+                         cause {}; use --cause to override",
                         cause.as_str()
                     ));
                 }

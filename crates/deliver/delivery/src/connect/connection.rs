@@ -345,8 +345,12 @@ impl Connection {
                     self.read_buffer.reserve(READ_BUFFER_BYTES);
                     tokio::select! {
                         biased;
-                        read_result = self.socket.read_buf(&mut self.read_buffer) => self.handle_read(read_result),
-                        () = tokio::time::sleep_until(until.into()) => self.session.check_timeout(now()),
+                        read_result = self.socket.read_buf(&mut self.read_buffer) => {
+                            self.handle_read(read_result)
+                        }
+                        () = tokio::time::sleep_until(until.into()) => {
+                            self.session.check_timeout(now())
+                        }
                         () = &mut interrupt => return SmtpSessionEvent::Interrupted,
                     }
                 }

@@ -137,8 +137,13 @@ impl BodyReader {
             return Ok(());
         }
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
-        tracing::error!(item = %work.item, shard = work.shard, octets = self.offset, seconds = (now() - self.started).as_secs(),
-            "message body digest mismatch; not sending the corrupt message; check the disks of the queue nodes");
+        tracing::error!(
+            item = %work.item,
+            shard = work.shard,
+            octets = self.offset,
+            seconds = (now() - self.started).as_secs(),
+            "message body digest mismatch; not sending the corrupt message; check the disks of \
+             the queue nodes");
         Err(BodyReadError::DigestMismatch)
     }
 }

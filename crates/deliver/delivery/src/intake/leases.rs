@@ -127,12 +127,16 @@ pub(crate) async fn run_lease_task(
         let mut out = Vec::new();
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = driver.parts.leaving.cancelled(), if !driver.leases.is_draining() => driver.leases.start_draining(),
+            () = driver.parts.leaving.cancelled(), if !driver.leases.is_draining() => {
+                driver.leases.start_draining()
+            }
             Ok(()) = topology.changed() => {
                 let view = topology.borrow_and_update().clone();
                 driver.update_topology(&view);
             }
-            Some(stream_events) = stream_event_rx.recv() => driver.handle_stream_event(stream_events, &mut out),
+            Some(stream_events) = stream_event_rx.recv() => {
+                driver.handle_stream_event(stream_events, &mut out)
+            }
             Some(notice) = notices.recv() => driver.handle_notice(notice),
             () = driver.parts.outcomes.credit_available.notified() => {}
             _ = tick.tick() => {

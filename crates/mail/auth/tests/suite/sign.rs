@@ -204,6 +204,9 @@ proptest! {
         piece in 1_usize..50_000,
     ) {
         let body = parts.concat();
-        prop_assert_eq!(relaxed_body_hash(body.as_bytes(), piece), sha256(reference_relaxed_body(&body).as_bytes()));
+        prop_assert_eq!(
+            relaxed_body_hash(body.as_bytes(), piece),
+            sha256(reference_relaxed_body(&body).as_bytes())
+        );
     }
 }

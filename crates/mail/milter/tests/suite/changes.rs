@@ -142,7 +142,9 @@ proptest! {
         let mut changes = Vec::new();
         for (step, (kind, number, name)) in steps.into_iter().enumerate() {
             let field = format!("{name}:{step}\r\n");
-            let found = (0..list.len()).filter(|at| list[*at].starts_with(&name)).nth(number as usize - 1);
+            let found = (0..list.len())
+                .filter(|at| list[*at].starts_with(&name))
+                .nth(number as usize - 1);
             match (kind, found) {
                 (0, _) | (2, None) => list.push(field),
                 (1, _) => list.insert(list.len().min(number as usize - 1), field),

@@ -278,7 +278,14 @@ proptest! {
         piece in 1..20_usize,
     ) {
         let mut input = negotiation_packet(6, options, b"");
-        input.extend(packets.iter().flat_map(|(letter, data)| milter_packet(letter.as_bytes()[0], data)));
-        prop_assert_eq!(conversation_outcome(&input, piece), conversation_outcome(&input, input.len()));
+        input.extend(
+            packets
+                .iter()
+                .flat_map(|(letter, data)| milter_packet(letter.as_bytes()[0], data)),
+        );
+        prop_assert_eq!(
+            conversation_outcome(&input, piece),
+            conversation_outcome(&input, input.len())
+        );
     }
 }

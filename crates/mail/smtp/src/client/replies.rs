@@ -113,7 +113,9 @@ impl Session {
             reply: None,
             // RFC 3463 X.4.6: routing loop detected.
             enhanced: message::EnhancedCode::new(4, 4, 6),
-            text: "mail loops back to this relay, or the next hop is a Postroad server that is still starting; check the smart host, target or MX record".into(),
+            text: "mail loops back to this relay, or the next hop is a Postroad server that is \
+                still starting; check the smart host, target or MX record"
+                .into(),
         });
     }
 

@@ -67,12 +67,35 @@ proptest! {
         sizes in vec(0..9_usize, 0..5),
         piece in 1..200_usize,
     ) {
-        let (_, commits) = run_untrusted_session(&[EHLO_COMMAND, &bdat_transaction(&content, &sizes)].concat(), piece);
+        let (_, commits) = run_untrusted_session(
+            &[EHLO_COMMAND, &bdat_transaction(&content, &sizes)].concat(),
+            piece,
+        );
         prop_assert_eq!(commits.len(), 1);
-        prop_assert_eq!(&run_untrusted_session(&[EHLO_COMMAND, &bdat_transaction(&content, &[])].concat(), 4096).1, &commits);
-        let (sent, stored) = (String::from_utf8_lossy(&content), String::from_utf8_lossy(&commits[0]));
-        prop_assert_eq!(stored.replace("\r\n", "").replace(' ', ""), sent.replace(['\r', '\n'], ""));
-        prop_assert_eq!(&run_untrusted_session(&[EHLO_COMMAND, &data_transaction(&commits[0])].concat(), piece).1, &commits);
+        prop_assert_eq!(
+            &run_untrusted_session(
+                &[EHLO_COMMAND, &bdat_transaction(&content, &[])].concat(),
+                4096
+            )
+            .1,
+            &commits
+        );
+        let (sent, stored) = (
+            String::from_utf8_lossy(&content),
+            String::from_utf8_lossy(&commits[0]),
+        );
+        prop_assert_eq!(
+            stored.replace("\r\n", "").replace(' ', ""),
+            sent.replace(['\r', '\n'], "")
+        );
+        prop_assert_eq!(
+            &run_untrusted_session(
+                &[EHLO_COMMAND, &data_transaction(&commits[0])].concat(),
+                piece
+            )
+            .1,
+            &commits
+        );
     }
 
     /// BDAT content from a client that may relay gets the same line ending normalization as DATA

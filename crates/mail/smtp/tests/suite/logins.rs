@@ -171,7 +171,11 @@ fn any_login_answers() -> impl Strategy<Value = Vec<server::Answer>> {
 
 proptest! {
     #[test]
-    fn server_auth_survives_any_input_and_leaks_no_secret(lines in prop::collection::vec(any_auth_line(), 0..20), answers in any_login_answers(), piece in 1..200usize) {
+    fn server_auth_survives_any_input_and_leaks_no_secret(
+        lines in prop::collection::vec(any_auth_line(), 0..20),
+        answers in any_login_answers(),
+        piece in 1..200usize,
+    ) {
         let now = Instant::now();
         let mut session = server_session(&Mechanism::ALL, now);
         let mut answers = answers.iter().cycle();

@@ -225,14 +225,20 @@ fn send_client_to_server(
 
 proptest! {
     #[test]
-    fn packet_boundaries_do_not_affect_the_server(input in any_client_dialogue(), pieces in proptest::collection::vec(1..60usize, 1..5)) {
+    fn packet_boundaries_do_not_affect_the_server(
+        input in any_client_dialogue(),
+        pieces in proptest::collection::vec(1..60usize, 1..5),
+    ) {
         let whole = run_server_on_input(&input, &[input.len().max(1)]);
         let bytewise = run_server_on_input(&input, &[1]);
         let cut = run_server_on_input(&input, &pieces);
         // Compare everything except the body of an unfinished message, whose emitted length may
         // depend on packet boundaries.
         for other in [bytewise, cut] {
-            prop_assert_eq!(String::from_utf8_lossy(&whole.replies), String::from_utf8_lossy(&other.replies));
+            prop_assert_eq!(
+                String::from_utf8_lossy(&whole.replies),
+                String::from_utf8_lossy(&other.replies)
+            );
             prop_assert_eq!(&whole.questions, &other.questions);
             prop_assert_eq!(&whole.committed, &other.committed);
             prop_assert_eq!(whole.closed, other.closed);
@@ -240,9 +246,16 @@ proptest! {
     }
 
     #[test]
-    fn server_survives_arbitrary_input(input in proptest::collection::vec(any::<u8>(), 0..3000), piece in 1..500usize) {
+    fn server_survives_arbitrary_input(
+        input in proptest::collection::vec(any::<u8>(), 0..3000),
+        piece in 1..500usize,
+    ) {
         run_server_on_input(&input, &[piece]);
-        let content = [b"EHLO c\r\nMAIL FROM:<>\r\nRCPT TO:<a@b.example>\r\nDATA\r\n".as_slice(), &input].concat();
+        let content = [
+            b"EHLO c\r\nMAIL FROM:<>\r\nRCPT TO:<a@b.example>\r\nDATA\r\n".as_slice(),
+            &input,
+        ]
+        .concat();
         run_server_on_input(&content, &[piece]);
     }
 
@@ -270,12 +283,23 @@ proptest! {
                     let mut envelope = Envelope::new(ReversePath::Null);
                     envelope.recipients = vec![Mailbox::parse("a@b.example", false).unwrap(); 2];
                     open += 1;
-                    session.handle_answer(client::Answer::Send(Box::new(client::Transaction { envelope, size: 1 })), now);
+                    session.handle_answer(
+                        client::Answer::Send(Box::new(client::Transaction { envelope, size: 1 })),
+                        now,
+                    );
                 }
                 client::Output::Ask(client::Question::Body) => {
-                    session.handle_answer(client::Answer::Body { bytes: Bytes::from_static(b"x\r\n"), last: true }, now);
+                    session.handle_answer(
+                        client::Answer::Body {
+                            bytes: Bytes::from_static(b"x\r\n"),
+                            last: true,
+                        },
+                        now,
+                    );
                 }
-                client::Output::Ask(client::Question::ConfirmFinalDot) => session.handle_answer(client::Answer::Proceed, now),
+                client::Output::Ask(client::Question::ConfirmFinalDot) => {
+                    session.handle_answer(client::Answer::Proceed, now)
+                }
                 client::Output::Done(outcome) => {
                     prop_assert_eq!(outcome.recipients.len(), 2);
                     outcomes += 1;

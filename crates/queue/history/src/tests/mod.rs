@@ -179,8 +179,9 @@ impl TestEventLog {
             .into_iter()
             .partition(|event| event.kind == EventKind::Gap);
         let hides = |gap: &Event, event: &Event| {
-            matches!(&gap.detail, EventDetail::HistoryGap(it) if (it.first_index..=gap.id.index).contains(&event.id.index)
-                && (it.since_ms..=gap.time_ms).contains(&event.time_ms))
+            matches!(&gap.detail, EventDetail::HistoryGap(it)
+                if (it.first_index..=gap.id.index).contains(&event.id.index)
+                    && (it.since_ms..=gap.time_ms).contains(&event.time_ms))
         };
         let kept = self
             .events

@@ -177,7 +177,8 @@ impl history_server::History for History {
         let mut changes = self.subscribe_to_shard(after.shard)?;
         let _reader = self.readers.try_acquire().map_err(|_| {
             Status::resource_exhausted(format!(
-                "too many clients are reading events from this queue node (limit {CONCURRENT_READERS_MAX}); try again later"
+                "too many clients are reading events from this queue node (limit \
+                 {CONCURRENT_READERS_MAX}); try again later"
             ))
         })?;
         loop {

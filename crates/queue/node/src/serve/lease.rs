@@ -178,7 +178,12 @@ impl GrpcServices {
             Err(error) => {
                 let reason = error.to_string();
                 let item = handout.item.as_ref().and_then(leader::item_id_from_wire)?;
-                tracing::warn!(message = %item.message, number = item.number, shard = event.shard, again = id.is_retry, reason,
+                tracing::warn!(
+                    message = %item.message,
+                    number = item.number,
+                    shard = event.shard,
+                    again = id.is_retry,
+                    reason,
                     "failed to read a message body to send to a delivery node");
                 let what = BodyReadFailure {
                     shard: event.shard,

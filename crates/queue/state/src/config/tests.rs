@@ -234,23 +234,35 @@ proptest! {
         // The model maps each key to its writer and body.
         let mut model: BTreeMap<String, (usize, Bytes)> = BTreeMap::new();
         let mut revisions = [0_u64; 2];
-        let mut followers: Vec<TestWatcher> = (0..2).map(|_| TestWatcher::begin(&all, 0, BTreeMap::new())).collect();
+        let mut followers: Vec<TestWatcher> = (0..2)
+            .map(|_| TestWatcher::begin(&all, 0, BTreeMap::new()))
+            .collect();
         for (index, act) in acts.into_iter().enumerate() {
             let index = index as u64 + 1;
             match act {
                 ConfigTestOperation::Put { writer, names, deletes, complete, stale } => {
                     let upserts: BTreeMap<String, String> =
                         names.iter().map(|(n, b)| (n.to_string(), b.to_string())).collect();
-                    let some: Vec<(&str, &str)> = upserts.iter().map(|(k, b)| (k.as_str(), b.as_str())).collect();
+                    let some: Vec<(&str, &str)> = upserts
+                        .iter()
+                        .map(|(k, b)| (k.as_str(), b.as_str()))
+                        .collect();
                     let expected = revisions[writer] + u64::from(stale);
                     let mut one = put(["a", "b"][writer], expected, &some);
                     let deletes: BTreeSet<String> = deletes.iter().map(u8::to_string)
                         .filter(|key| !upserts.contains_key(key)).collect();
-                    one.deletes = deletes.iter().map(|key| format!("Kind/a/{key}").as_str().into()).collect();
+                    one.deletes = deletes
+                        .iter()
+                        .map(|key| format!("Kind/a/{key}").as_str().into())
+                        .collect();
                     one.complete = complete;
                     update_digest(&mut one);
-                    let mut named = upserts.keys().chain(&deletes).map(|key| format!("Kind/a/{key}"));
-                    let foreign = named.any(|key| model.get(&key).is_some_and(|(of, _)| *of != writer));
+                    let mut named = upserts
+                        .keys()
+                        .chain(&deletes)
+                        .map(|key| format!("Kind/a/{key}"));
+                    let foreign =
+                        named.any(|key| model.get(&key).is_some_and(|(of, _)| *of != writer));
                     let done = all.apply(index, &one);
                     prop_assert_eq!(done.is_ok(), !stale && !foreign, "{:?}", done);
                     let Ok(done) = done else { continue };
@@ -265,12 +277,21 @@ proptest! {
                         model.insert(format!("Kind/a/{key}"), (writer, Bytes::from(body)));
                     }
                 }
-                ConfigTestOperation::Step(index_of_follower) => followers[index_of_follower].apply_next_change(&all),
+                ConfigTestOperation::Step(index_of_follower) => {
+                    followers[index_of_follower].apply_next_change(&all)
+                }
                 ConfigTestOperation::Away(index_of_follower) => {
-                    let (revision, has) = (followers[index_of_follower].revision, followers[index_of_follower].documents.clone());
+                    let (revision, has) = (
+                        followers[index_of_follower].revision,
+                        followers[index_of_follower].documents.clone(),
+                    );
                     // A watcher can resume only from a fully received revision.
-                    let whole = all.changes_after(&followers[index_of_follower].cursor).next().is_none();
-                    followers[index_of_follower] = TestWatcher::begin(&all, if whole { revision } else { 0 }, has);
+                    let whole = all
+                        .changes_after(&followers[index_of_follower].cursor)
+                        .next()
+                        .is_none();
+                    followers[index_of_follower] =
+                        TestWatcher::begin(&all, if whole { revision } else { 0 }, has);
                 }
                 ConfigTestOperation::Restart => {
                     all = Configuration::from_stored_rows(
@@ -280,13 +301,23 @@ proptest! {
                     for follower in &mut followers {
                         let whole = follower.revision == all.revision();
                         let has = follower.documents.clone();
-                        *follower = TestWatcher::begin(&all, if whole { follower.revision } else { 0 }, has);
+                        *follower = TestWatcher::begin(
+                            &all,
+                            if whole { follower.revision } else { 0 },
+                            has,
+                        );
                     }
                 }
             }
             let has: BTreeMap<String, Bytes> =
-                all.documents().iter().map(|(key, held)| (key.to_string(), held.document.body.clone())).collect();
-            let wanted: BTreeMap<String, Bytes> = model.iter().map(|(key, (_, body))| (key.clone(), body.clone())).collect();
+                all.documents()
+                    .iter()
+                    .map(|(key, held)| (key.to_string(), held.document.body.clone()))
+                    .collect();
+            let wanted: BTreeMap<String, Bytes> = model
+                .iter()
+                .map(|(key, (_, body))| (key.clone(), body.clone()))
+                .collect();
             prop_assert_eq!(&has, &wanted);
             let bytes: usize = wanted.iter().map(|(key, body)| key.len() + body.len()).sum();
             prop_assert_eq!(all.size_bytes(), bytes);

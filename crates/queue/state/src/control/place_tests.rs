@@ -121,9 +121,14 @@ proptest! {
         let (end, _) = map.converged_placement();
         for group in end.groups.values() {
             for old in &group.voters {
-                for (new, node) in end.nodes.iter().filter(|(id, n)| n.can_host && !group.voters.contains(id)) {
+                for (new, node) in end
+                    .nodes
+                    .iter()
+                    .filter(|(id, n)| n.can_host && !group.voters.contains(id))
+                {
                     prop_assert!(
-                        end.count_colocated_after_move(group, *new, *old) >= end.count_colocated_replicas(group, *old),
+                        end.count_colocated_after_move(group, *new, *old)
+                            >= end.count_colocated_replicas(group, *old),
                         "{} in {} instead of {} would spread better", new, node.zone, old
                     );
                 }
@@ -143,12 +148,25 @@ proptest! {
         for (id, node) in &mut map.nodes {
             let machine = if one_each { *id } else { id % machines };
             // Each machine is in exactly one zone.
-            (node.machine, node.zone) = (format!("m{machine}").into(), format!("z{}", machine % 3).into());
+            (node.machine, node.zone) = (
+                format!("m{machine}").into(),
+                format!("z{}", machine % 3).into(),
+            );
         }
         let (end, _) = map.converged_placement();
         prop_assert_eq!(end.next_placement_change(&BTreeSet::new()), None);
-        let machines_of = |ids: &mut dyn Iterator<Item = u64>| ids.map(|id| end.nodes[&id].machine.clone()).collect::<BTreeSet<_>>().len();
-        let there = machines_of(&mut end.nodes.iter().filter(|(_, node)| node.can_host).map(|(id, _)| *id));
+        let machines_of = |ids: &mut dyn Iterator<Item = u64>| {
+            ids.map(|id| end.nodes[&id].machine.clone())
+                .collect::<BTreeSet<_>>()
+                .len()
+        };
+        let there = machines_of(
+            &mut end
+                .nodes
+                .iter()
+                .filter(|(_, node)| node.can_host)
+                .map(|(id, _)| *id),
+        );
         for group in end.groups.values() {
             prop_assert_eq!(group.voters.len(), end.replication_factor);
             let used = machines_of(&mut group.voters.iter().copied());
@@ -164,13 +182,27 @@ proptest! {
         let of = |id: u64| map.nodes[&id].can_host;
         prop_assert!(max_minus_min_count(&end.replica_counts(), of) <= 1);
         let go = |id: &u64| !map.nodes[id].can_host;
-        let forced = map.groups.values().flat_map(|group| &group.voters).filter(|id| go(id)).count();
+        let forced = map
+            .groups
+            .values()
+            .flat_map(|group| &group.voters)
+            .filter(|id| go(id))
+            .count();
         let least = min_replica_moves_between(&map, &end);
         // A replica that must move may only fit on a fuller node, which then needs one extra move.
-        prop_assert!((least..=least + forced).contains(&steps), "{} steps, {} are needed", steps, least);
+        prop_assert!(
+            (least..=least + forced).contains(&steps),
+            "{} steps, {} are needed",
+            steps,
+            least
+        );
         let leaders = end.preferred_leaders();
         prop_assert_eq!(leaders.len(), end.groups.len());
-        prop_assert!(max_minus_min_count(&leader_counts(&end, &leaders), of) <= 1, "{:?}", leader_counts(&end, &leaders));
+        prop_assert!(
+            max_minus_min_count(&leader_counts(&end, &leaders), of) <= 1,
+            "{:?}",
+            leader_counts(&end, &leaders)
+        );
         for (id, leader) in &leaders {
             prop_assert!(end.groups[id].voters.contains(leader));
             end.groups.get_mut(id).unwrap().leader = *leader;
@@ -183,7 +215,10 @@ proptest! {
         let (mut end, _) = map.converged_placement();
         end.nodes.entry(rests).and_modify(|node| node.can_lead = false);
         for (id, leader) in end.preferred_leaders() {
-            let others = end.groups[&id].voters.iter().any(|v| *v != rests && end.nodes[v].can_lead);
+            let others = end.groups[&id]
+                .voters
+                .iter()
+                .any(|v| *v != rests && end.nodes[v].can_lead);
             prop_assert!(leader != rests || !others || !end.nodes.contains_key(&rests));
         }
     }

@@ -79,19 +79,52 @@ enum Op {
 fn op() -> impl Strategy<Value = Op> {
     let item = 0..MESSAGE_COUNT * 2 + 4;
     prop_oneof![
-        4 => (0..MESSAGE_COUNT, prop::bool::weighted(0.1), prop_oneof![3 => Just(0u32), 1 => 1..3u32], prop::bool::weighted(0.2), prop::option::of(0..4usize))
-            .prop_map(|(message, digest, chunks, null, grant)| Op::Append { message, digest, chunks, null, grant }),
+        4 => (
+            0..MESSAGE_COUNT,
+            prop::bool::weighted(0.1),
+            prop_oneof![3 => Just(0u32), 1 => 1..3u32],
+            prop::bool::weighted(0.2),
+            prop::option::of(0..4usize),
+        )
+            .prop_map(|(message, digest, chunks, null, grant)| Op::Append {
+                message,
+                digest,
+                chunks,
+                null,
+                grant,
+            }),
         2 => (0..MESSAGE_COUNT, 0..3u32).prop_map(|(message, seq)| Op::Chunk { message, seq }),
         1 => Just(Op::ExpireUpload),
         2 => (0..2u8, 0..2u8, 0..4u64, any::<u16>(), any::<u16>())
-            .prop_map(|(node, boot, sequence, past_dot, handed_back)| Op::Open { node, boot, sequence, past_dot, handed_back }),
+            .prop_map(|(node, boot, sequence, past_dot, handed_back)| Op::Open {
+                node,
+                boot,
+                sequence,
+                past_dot,
+                handed_back,
+            }),
         1 => (1..5u32).prop_map(|version| Op::Version { version }),
         3 => (0..MESSAGE_COUNT, prop::bool::weighted(0.3), 1..4usize)
             .prop_map(|(message, delayed, most)| Op::Report { message, delayed, most }),
-        6 => (vec(item.clone(), 1..6), 0..4usize).prop_map(|(items, session)| Op::Grant { items, session }),
+        6 => (vec(item.clone(), 1..6), 0..4usize)
+            .prop_map(|(items, session)| Op::Grant { items, session }),
         2 => (0..4usize).prop_map(|session| Op::Expire { session }),
-        8 => (item.clone(), 0..4usize, prop::bool::weighted(0.2), vec((0..3u32, 0..3u8), 0..3), prop::bool::weighted(0.8), prop::bool::weighted(0.2))
-            .prop_map(|(item, grant, release, verdicts, retry, give_up)| Op::Settle { item, grant, release, verdicts, retry, give_up }),
+        8 => (
+            item.clone(),
+            0..4usize,
+            prop::bool::weighted(0.2),
+            vec((0..3u32, 0..3u8), 0..3),
+            prop::bool::weighted(0.8),
+            prop::bool::weighted(0.2),
+        )
+            .prop_map(|(item, grant, release, verdicts, retry, give_up)| Op::Settle {
+                item,
+                grant,
+                release,
+                verdicts,
+                retry,
+                give_up,
+            }),
         2 => (item.clone(), any::<bool>()).prop_map(|(item, expire)| Op::Timer { item, expire }),
         2 => (item, 0..4u8).prop_map(|(item, action)| Op::Admin { item, action }),
         1 => (1..6usize).prop_map(|back| Op::Replay { back }),
@@ -101,7 +134,11 @@ fn op() -> impl Strategy<Value = Op> {
 /// Generates the cluster time between two entries, in ms.
 fn time_gap_ms() -> impl Strategy<Value = u64> {
     prop_oneof![
-        30 => 0..3_000u64, 3 => Just(301_000), 1 => Just(31 * 60_000), 1 => Just(5 * 3_600_000), 1 => Just(121 * 3_600_000)
+        30 => 0..3_000u64,
+        3 => Just(301_000),
+        1 => Just(31 * 60_000),
+        1 => Just(5 * 3_600_000),
+        1 => Just(121 * 3_600_000),
     ]
 }
 
@@ -434,7 +471,12 @@ impl ModelRun {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 6000, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 6000,
+        failure_persistence: None,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn random_commands_match_the_model(ops in vec((op(), time_gap_ms()), 1..60)) {
@@ -460,7 +502,9 @@ proptest! {
 
     /// Indexes and times that go backward or overflow must not cause a panic.
     #[test]
-    fn arbitrary_indexes_and_times_do_not_panic(ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)) {
+    fn arbitrary_indexes_and_times_do_not_panic(
+        ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)
+    ) {
         let mut run = ModelRun { shard: TestShard::new(), model: Model::default() };
         for (op, index, time) in &ops {
             let command = run.command_for_op(op);

@@ -117,9 +117,13 @@ impl WorkerContext {
             return Err(defer("4.3.5", "no usable DKIM key for the sender's domain"));
         }
         let mut transaction = work.build_transaction(hop).map_err(|error| {
-let text = error.to_string();
+            let text = error.to_string();
             let shown = self.live_config.address_log_detail().redact(&text);
-            tracing::error!(item = %work.item, text = %shown, "cannot deliver an invalid queue item; inspect it with `postroad queue show`");
+            tracing::error!(
+                item = %work.item,
+                text = %shown,
+                "cannot deliver an invalid queue item; inspect it with `postroad queue show`",
+            );
             AttemptInfo::default().local_deferral_result("4.3.0", &text)
         })?;
         let form = if signed.fields.is_empty() {

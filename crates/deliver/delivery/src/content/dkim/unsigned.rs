@@ -35,10 +35,15 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Reason::Header => "the header section has a malformed line, or too many headers with the same name",
-            Reason::NoAuthor => "the message has no From header with an address, or has more than one From header",
+            Reason::Header => {
+                "the header section has a malformed line, or too many headers with the same name"
+            }
+            Reason::NoAuthor => {
+                "the message has no From header with an address, or has more than one From header"
+            }
             Reason::SeveralAuthors => {
-                "the From header has addresses in several domains; add a Sender header with one of them to select the signing domain"
+                "the From header has addresses in several domains; add a Sender header with \
+                 one of them to select the signing domain"
             }
             Reason::OtherDomain => {
                 "none of the tenant's RelayDomains configures DKIM for the domain in the From \

@@ -125,8 +125,12 @@ pub(crate) async fn run_pacer(parts: Arc<PacerContext>, pauses_received: watch::
         let wake = pacer.next_wakeup_time();
         tokio::select! {
             Some(link_events) = link_events.recv() => pacer.handle_link_event(link_events),
-            () = parts.limits.report_needed.notified(), if !pacer.needs_report => pacer.needs_report = true,
-            () = parts.limits.capacity.has_room.notified() => parts.parking.resume_ready_lanes(now()),
+            () = parts.limits.report_needed.notified(), if !pacer.needs_report => {
+                pacer.needs_report = true
+            }
+            () = parts.limits.capacity.has_room.notified() => {
+                parts.parking.resume_ready_lanes(now())
+            }
             Some(Ok(explanation)) = pacer.explanation_tasks.join_next() => {
                 pacer.explanations_ready.push(explanation);
                 pacer.needs_report = true;

@@ -194,6 +194,8 @@ proptest! {
         bytes[at] ^= 1 << bit;
         let live = read(&bytes);
         prop_assert!(live.len() < count as usize);
-        prop_assert!((0..live.len() as u32).all(|number| live.contains_key(&sample_item_id(number))));
+        prop_assert!(
+            (0..live.len() as u32).all(|number| live.contains_key(&sample_item_id(number)))
+        );
     }
 }

@@ -223,7 +223,10 @@ impl NextHopQueue {
         let max_connections = state.adaptive_connection_limit(now);
         let is_full = state.connections >= max_connections && state.idle == 0;
         state.share.bottleneck().cloned().or_else(|| {
-            let text = format!("all {max_connections} connection(s) from this node to the next hop are in use; more are opened as deliveries succeed");
+            let text = format!(
+                "all {max_connections} connection(s) from this node to the next hop are in \
+                 use; more are opened as deliveries succeed"
+            );
             let field = "spec.limits.connectionsPerSite of the DeliveryPool";
             is_full.then(|| constraint(Kind::Connections, &text, field))
         })

@@ -290,12 +290,23 @@ mod any {
         #![proptest_config(config())]
 
         #[test]
-        fn conversion_preserves_any_address_list(names in proptest::collection::vec(any_display_name(), 1..4)) {
-            let all: Vec<String> = names.iter().map(|name| format!("{name}<a@b.example>")).collect();
+        fn conversion_preserves_any_address_list(
+            names in proptest::collection::vec(any_display_name(), 1..4)
+        ) {
+            let all: Vec<String> = names
+                .iter()
+                .map(|name| format!("{name}<a@b.example>"))
+                .collect();
             let field = format!("To: {}\r\n", all.join(", "));
             let after = rewrite_field(field.as_bytes());
             prop_assert!(after.is_ascii());
-            prop_assert_eq!(normalize_word_spacing(&parse_field_values(after.as_bytes()), ""), normalize_word_spacing(&parse_field_values(field.as_bytes()), ""), "{}\n{}", field, after);
+            prop_assert_eq!(
+                normalize_word_spacing(&parse_field_values(after.as_bytes()), ""),
+                normalize_word_spacing(&parse_field_values(field.as_bytes()), ""),
+                "{}\n{}",
+                field,
+                after
+            );
         }
 
         #[test]

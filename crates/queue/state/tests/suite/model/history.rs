@@ -29,7 +29,12 @@ fn ledger_from_rows(rows: &mut MemoryRows) -> ReplayedQueueState {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 2000,
+        failure_persistence: None,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn events_account_for_every_recipient(ops in vec((op(), time_gap_ms()), 1..60)) {
@@ -45,7 +50,10 @@ proptest! {
             prop_assert_eq!(effects, apply(&mut without, *index, facts));
             prop_assert_eq!(&with, &without);
             for (number, event) in (0u32..).zip(&events[first..]) {
-                prop_assert_eq!((event.id.shard, event.id.index, event.id.number), (3, *index, number));
+                prop_assert_eq!(
+                    (event.id.shard, event.id.index, event.id.number),
+                    (3, *index, number)
+                );
                 prop_assert_eq!(ledger.apply_event(event), Ok(()));
             }
             prop_assert_eq!(ledger.clone(), ledger_from_rows(&mut with));

@@ -79,8 +79,10 @@ pub fn any_scheduler_op() -> impl Strategy<Value = SchedulerOp> {
     let node = || 0..2usize;
     let parked_ms = prop_oneof![1 => Just(0), 2 => 0..200_000u64];
     prop_oneof![
-        10 => (any_lane(), -2..3i8).prop_map(|(lane, priority)| SchedulerOp::Append(lane, priority)),
-        2 => (any_lane(), vec(select(TENANTS), 4..24)).prop_map(|(lane, tenants)| SchedulerOp::Campaign(lane, tenants)),
+        10 => (any_lane(), -2..3i8)
+            .prop_map(|(lane, priority)| SchedulerOp::Append(lane, priority)),
+        2 => (any_lane(), vec(select(TENANTS), 4..24))
+            .prop_map(|(lane, tenants)| SchedulerOp::Campaign(lane, tenants)),
         3 => (node(), any_lane()).prop_map(|(node, lane)| SchedulerOp::Express(node, lane)),
         2 => node().prop_map(SchedulerOp::Open),
         1 => node().prop_map(SchedulerOp::Expire),
@@ -89,13 +91,17 @@ pub fn any_scheduler_op() -> impl Strategy<Value = SchedulerOp> {
         2 => node().prop_map(SchedulerOp::Serve),
         5 => Just(SchedulerOp::Commit),
         1 => Just(SchedulerOp::Drop),
-        5 => (0..99usize, prop::option::of(0..600_000u64)).prop_map(|(n, retry)| SchedulerOp::Settle { n, retry }),
+        5 => (0..99usize, prop::option::of(0..600_000u64))
+            .prop_map(|(n, retry)| SchedulerOp::Settle { n, retry }),
         1 => (0..300_000u64).prop_map(SchedulerOp::DeferAll),
         2 => (0..99usize, 0..4u8).prop_map(|(n, action)| SchedulerOp::Admin { n, action }),
-        1 => (node(), any_lane(), 0..4u32).prop_map(|(node, lane, items)| SchedulerOp::Window(node, lane, items)),
-        1 => (node(), any_lane(), 0..200_000u64).prop_map(|(node, lane, ms)| SchedulerOp::Busy(node, lane, ms)),
+        1 => (node(), any_lane(), 0..4u32)
+            .prop_map(|(node, lane, items)| SchedulerOp::Window(node, lane, items)),
+        1 => (node(), any_lane(), 0..200_000u64)
+            .prop_map(|(node, lane, ms)| SchedulerOp::Busy(node, lane, ms)),
         1 => any_lane().prop_map(SchedulerOp::EndBusy),
-        4 => (node(), any_lane(), parked_ms).prop_map(|(node, lane, ms)| SchedulerOp::Park(node, lane, ms)),
+        4 => (node(), any_lane(), parked_ms)
+            .prop_map(|(node, lane, ms)| SchedulerOp::Park(node, lane, ms)),
         4 => Just(SchedulerOp::Load),
         3 => prop_oneof![0..50u64, 0..150_000u64].prop_map(SchedulerOp::Sleep),
         2 => Just(SchedulerOp::NewLeader),

@@ -344,12 +344,21 @@ impl SchedulerModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 1000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn every_waiting_item_is_picked_once_when_eligible(roomy: bool, ops in vec(any_scheduler_op(), 1..150)) {
+    fn every_waiting_item_is_picked_once_when_eligible(
+        roomy: bool,
+        ops in vec(any_scheduler_op(), 1..150),
+    ) {
         let mut run = SchedulerModel {
-            leader: TestLeader::new(if roomy { LARGE_SHARD_CACHE_LIMITS } else { SMALL_SHARD_CACHE_LIMITS }),
+            leader: TestLeader::new(
+                if roomy { LARGE_SHARD_CACHE_LIMITS } else { SMALL_SHARD_CACHE_LIMITS }
+            ),
             sessions: [None, None],
             windows: BTreeMap::new(),
             busy: BTreeMap::new(),
