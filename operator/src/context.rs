@@ -12,12 +12,12 @@ use dns::AuthoritativeResolver;
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Client, Resource};
 use parking_lot::Mutex;
-use resource::{AddressScope, address_scope};
 use rpc::Role;
 use rpc::client::{ClientConfig, QueueClient};
 use rpc::pki::{self, CertificateAndKey};
 use rpc::tls::NodeTls;
 use tokio::time::Instant;
+use util::{AddressScope, address_scope};
 
 use crate::conditions::sanitize_message;
 use crate::error::{Error, ReconcileBackoff};

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use resource::{AddressScope, address_scope};
+use util::{AddressScope, address_scope};
 
 /// Why the addresses of an OAuth token endpoint may not be contacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -10,12 +10,12 @@ use message::{AddressDetail, Mailbox};
 use sasl::api_key::AccountTag;
 
 use crate::account::{Account, AccountIndex, normalize_username};
-use crate::address_scope::{ForbiddenAddress, check_next_hop};
 use crate::ca_bundle::CaBundle;
 use crate::delivery_settings::{DEFAULT_POOL_NAME, DeliverySettings};
 use crate::document::{DocumentKey, ReputationBody};
 use crate::edge_settings::EdgeSettings;
 use crate::kind::{EventSettings, ForwardingSpec, RetrySpec, SuppressionSettings, Verification};
+use crate::next_hop_guard::{ForbiddenAddress, check_next_hop};
 use crate::pacing::{PacingConfig, SharedLimits};
 use crate::recipient_restrictions::{RecipientDisposition, RecipientRestrictions};
 use crate::recipients::RecipientValidation;

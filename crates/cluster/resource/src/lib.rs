@@ -21,7 +21,6 @@
 
 mod account;
 mod account_claims;
-mod address_scope;
 mod address_table;
 mod addresses;
 mod alias_file;
@@ -49,6 +48,7 @@ mod kind;
 mod known_names;
 mod lenient_yaml;
 mod names;
+mod next_hop_guard;
 mod ownership;
 pub mod pacing;
 mod parse;
@@ -85,7 +85,6 @@ mod yaml_tree;
 
 pub use account::Account;
 pub use account_claims::{AccountCandidate, AccountRefusal, SenderDomainOwners, validate_accounts};
-pub use address_scope::{AddressScope, ForbiddenAddress, address_scope, check_next_hop};
 pub use address_table::{
     ALIAS_TARGETS_MAX, AddressLookupError, AliasTable, SenderMap, SenderPlace, domain_of_table_part,
 };
@@ -130,6 +129,7 @@ pub use kind::relay_domain::encode_tables::{
 pub use kind::*;
 pub use known_names::{BUILT_IN_CLASSES, DeclaredNames, spelling_hint};
 pub use names::{RESOURCE_KINDS, ResourceKindNames, find_kind_by_name};
+pub use next_hop_guard::{ForbiddenAddress, check_next_hop};
 pub use ownership::{
     Cluster, DomainClaim, DomainClaimRejection, NAMESPACE_NAME_LABEL,
     OWNERSHIP_CHALLENGE_DNS_LABEL, challenge_txt_value, is_namespace_allowed,

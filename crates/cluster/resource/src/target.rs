@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::address_scope::check_next_hop;
 use crate::decode::DecodeError;
 use crate::document::MailServerBody;
 use crate::encode::FieldErrorCollector;
+use crate::next_hop_guard::check_next_hop;
 use crate::validate::{HostError, parse_host, parse_secret_name};
 
 /// A host name (lower-case A-label) or an address.

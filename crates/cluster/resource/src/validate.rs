@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use crate::address_scope::ForbiddenAddress;
+use crate::next_hop_guard::ForbiddenAddress;
 use crate::target::Host;
 
 /// Maximum length of a domain name (RFC 1035 section 2.3.4, excluding the root's length byte and

@@ -15,6 +15,12 @@ use tokio::sync::watch;
 
 use replica::wire::config::{audience_to_wire, document_to_wire};
 
+// The limits of compiled resources must match the queue's.
+const _: () = {
+    assert!(resource::document::KEY_BYTES_MAX == queue::config::KEY_BYTES_MAX);
+    assert!(resource::document::BODY_BYTES_MAX == queue::config::BODY_BYTES_MAX);
+};
+
 /// Bytes of documents per page. Far below the message limit, and holds the lock for only a few
 /// hundred µs.
 const DOCUMENT_BYTES_PER_PAGE: usize = 256 << 10;

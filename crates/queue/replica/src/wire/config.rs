@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use prost::Message as _;
 use proto::v1;
@@ -9,10 +10,8 @@ use queue::config::{ConfigPut, ConfigWriterState, Document, DocumentAudience, St
 
 use super::log::WireError;
 
-// The limits of compiled resources must match the queue's.
+// The limits that clients observe must match the queue's.
 const _: () = {
-    assert!(resource::document::KEY_BYTES_MAX == queue::config::KEY_BYTES_MAX);
-    assert!(resource::document::BODY_BYTES_MAX == queue::config::BODY_BYTES_MAX);
     assert!(proto::limits::PUT_DOCUMENTS_MAX == queue::config::PUT_DOCUMENTS_MAX);
     assert!(proto::limits::PUT_OCTETS_MAX == queue::config::PUT_OCTETS_MAX);
     // The digest, generation and framing take less than 64 bytes per document.
@@ -57,11 +56,10 @@ pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<ConfigPut, WireError>
 /// [`WireError::Field`].
 pub fn put_from_request(mut wire: v1::PutConfigCommand) -> Result<ConfigPut, WireError> {
     wire.digest = Bytes::new();
-    let digest = resource::document::sha256(&wire.encode_to_vec());
-    wire.digest = Bytes::copy_from_slice(&digest);
+    wire.digest = Bytes::copy_from_slice(&sha256(&wire.encode_to_vec()));
     let put = put_from_wire(wire)?;
     for document in &put.upserts {
-        if resource::document::sha256(&document.body) != document.sha256 {
+        if sha256(&document.body) != document.sha256 {
             return Err(WireError::Field {
                 field: "sha256",
                 problem: format!("does not match the content of {}", document.key),
@@ -69,6 +67,12 @@ pub fn put_from_request(mut wire: v1::PutConfigCommand) -> Result<ConfigPut, Wir
         }
     }
     Ok(put)
+}
+
+fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let mut out = [0; 32];
+    out.copy_from_slice(digest(&SHA256, bytes).as_ref());
+    out
 }
 
 /// Converts a document to protobuf.
@@ -182,7 +186,7 @@ mod tests {
             key: "Kind/a/b".into(),
             generation: 7,
             audience: DocumentAudience::Delivery,
-            sha256: resource::document::sha256(&body),
+            sha256: sha256(&body),
             body,
         };
         ConfigPut {
