@@ -11,6 +11,11 @@ use sasl::ScramVerifier;
 use sasl::api_key::{AccountTag, ApiKeyHash};
 
 use crate::addresses::AddressPattern;
+use crate::decode::{DecodeError, decode_protobuf_body, zero_as_none};
+use crate::document::{AccountBody, DocumentKey};
+use crate::kind::DEFAULT_MAIL_CLASS;
+use crate::kind::submission_account::encode::parse_api_key_hash;
+use crate::validate::{parse_dns_label, parse_trusted_networks};
 use crate::wildcard::DomainDeclarationIndex;
 
 /// An account that logs in to submit mail.
@@ -24,6 +29,8 @@ pub struct Account {
     pub tenant: Arc<str>,
     /// The mail class assigned to the account's messages.
     pub class: Arc<str>,
+    /// The account sets its class. Otherwise the catalog gives it that of its first sender's domain.
+    pub has_own_class: bool,
     /// Password verifiers: two during rotation, none if no password is set.
     pub verifiers: Vec<ScramVerifier>,
     /// The stored API keys, for the HTTP APIs.
@@ -46,6 +53,40 @@ pub struct Account {
 }
 
 impl Account {
+    /// Decodes an account. It may send from no domain until the catalog adds the declarations.
+    pub(crate) fn decode(key: &DocumentKey, body: &[u8]) -> Result<Account, DecodeError> {
+        let body: AccountBody = decode_protobuf_body(body)?;
+        let tag = AccountTag::new(&key.namespace, &key.name);
+        let limits = body.limits.unwrap_or_default();
+        Ok(Account {
+            name: format!("account {} of {}", body.username, key.namespace).into(),
+            username: body.username.into(),
+            tenant: key.namespace.as_str().into(),
+            class: match body.class.as_str() {
+                "" => DEFAULT_MAIL_CLASS.into(),
+                class => parse_dns_label(class)?.into(),
+            },
+            has_own_class: !body.class.is_empty(),
+            verifiers: (body.verifiers.iter())
+                .map(|text| text.parse::<ScramVerifier>())
+                .collect::<Result<_, _>>()?,
+            api_keys: (body.api_keys.iter())
+                .map(|text| parse_api_key_hash(text, tag))
+                .collect::<Result<_, _>>()?,
+            service_account: (!body.service_account.is_empty())
+                .then(|| body.service_account.into()),
+            networks: parse_trusted_networks(&body.networks)?,
+            messages_per_hour: zero_as_none(limits.messages_per_hour),
+            recipients_per_hour: zero_as_none(limits.recipients_per_hour),
+            suspended: body.suspended,
+            send_on_behalf: body.send_on_behalf,
+            sender_patterns: (body.senders.iter())
+                .map(|text| AddressPattern::parse(text))
+                .collect::<Result<_, _>>()?,
+            declared: Arc::default(),
+        })
+    }
+
     /// Returns a copy of the account for an SMTP session, with only the verifier of the password
     /// that the client used, or none after a token login. The session ends when that credential is
     /// removed, even if the account has another.

@@ -156,11 +156,11 @@ pub struct BlockListPlan {
 impl Catalog {
     /// Returns the lookups that the RelayCluster's `blockListChecks` asks for, if any.
     pub fn block_list_plan(&self) -> Option<BlockListPlan> {
-        let checks = self.block_list_checks.as_ref()?;
+        let checks = self.cluster.block_list_checks.as_ref()?;
         let mut plan = BlockListPlan {
             address_lists: checks.address_lists.clone(),
             domain_lists: checks.domain_lists.clone(),
-            name_servers: self.dns_servers.clone(),
+            name_servers: self.cluster.resolvers.clone(),
             ..BlockListPlan::default()
         };
         if !plan.address_lists.is_empty() {

@@ -1,6 +1,6 @@
 //! The compiled configuration that nodes query.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,15 @@ use sasl::api_key::AccountTag;
 
 use crate::account::{Account, AccountIndex, normalize_username};
 use crate::ca_bundle::CaBundle;
+use crate::cluster_settings::{ClusterSettings, RetrySchedule};
 use crate::delivery_settings::{DEFAULT_POOL_NAME, DeliverySettings};
 use crate::document::{DocumentKey, ReputationBody};
+use crate::domain_settings::{DomainSettings, InboundDomainSettings, OutboundDomainSettings};
 use crate::edge_settings::EdgeSettings;
-use crate::kind::{EventSettings, ForwardingSpec, RetrySpec, SuppressionSettings, Verification};
+use crate::kind::{EventSettings, SuppressionSettings};
 use crate::next_hop_guard::{ForbiddenAddress, check_next_hop};
 use crate::pacing::{PacingConfig, SharedLimits};
 use crate::recipient_restrictions::{RecipientDisposition, RecipientRestrictions};
-use crate::recipients::RecipientValidation;
 use crate::retired::RETIREMENT_GRACE_MS;
 use crate::return_path::ReturnPathDomains;
 use crate::rewriting::RewritingIndex;
@@ -33,25 +34,6 @@ use crate::wildcard::{DomainDeclarationIndex, owner_candidate_names, pattern_cov
 /// Default maximum lifetime of a login token. Kubernetes renews a pod's token at least once a day,
 /// so no pod needs a longer one.
 const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
-
-/// Settings of a domain that accepts inbound mail.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InboundDomainSettings {
-    /// The tenant responsible for the mail.
-    pub tenant: Arc<str>,
-    /// Class of the mail.
-    pub class: Arc<str>,
-    /// Servers to deliver to. Empty means MX lookup.
-    pub targets: Arc<[Target]>,
-    /// Which of the domain's addresses exist.
-    pub recipients: RecipientValidation,
-    /// Whether external mail is verified, and whether failures are rejected.
-    pub verification: Verification,
-    /// The address that gets a copy of each message.
-    pub archive: Option<Mailbox>,
-    /// How mail is forwarded, or `None` if the domain has no aliases, archive or `forwarding`.
-    pub forwarding: Option<ForwardingSpec>,
-}
 
 /// The identity under which a permitted network sends mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,38 +68,6 @@ pub struct DkimSettings {
     pub sign_headers: Arc<[Arc<str>]>,
 }
 
-/// The retry schedule for deferred mail.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RetrySchedule {
-    /// Wait after the first deferral.
-    pub initial_delay: Duration,
-    /// The longest wait.
-    pub max_delay: Duration,
-    /// Age at which mail is bounced.
-    pub give_up_after: Duration,
-    /// Age at which a delay notification is sent, or `None` for never.
-    pub delay_notice_after: Option<Duration>,
-}
-
-impl Default for RetrySchedule {
-    fn default() -> RetrySchedule {
-        RetrySchedule::from(&RetrySpec::default())
-    }
-}
-
-impl From<&RetrySpec> for RetrySchedule {
-    fn from(spec: &RetrySpec) -> RetrySchedule {
-        let hours = |n: u32| Duration::from_secs(u64::from(n) * 3600);
-        RetrySchedule {
-            initial_delay: Duration::from_secs(spec.first_seconds.into()),
-            max_delay: Duration::from_secs(spec.max_seconds.into()),
-            give_up_after: hours(spec.give_up_after_hours),
-            delay_notice_after: (spec.delay_notice_after_hours > 0)
-                .then(|| hours(spec.delay_notice_after_hours)),
-        }
-    }
-}
-
 /// A network whose clients may send from a domain.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowedSenderNetwork {
@@ -130,14 +80,13 @@ pub(crate) struct AllowedSenderNetwork {
 pub struct Catalog {
     /// Why a newer configuration could not be applied, if any.
     pub(crate) outdated_reason: Option<Arc<str>>,
+    pub(crate) cluster: Arc<ClusterSettings>,
+    /// The RelayDomains that are in force, by declared name.
+    pub(crate) domains: HashMap<Arc<str>, Arc<DomainSettings>>,
     /// Maps a domain to the RelayDomain declaration that covers it. The catalog's per-domain maps
     /// are keyed by that declared name, which may be a wildcard.
     pub(crate) declarations: Arc<DomainDeclarationIndex>,
     pub(crate) removed: RemovedDomainTimes,
-    /// The private networks in which next hops are allowed. `None` allows all.
-    pub(crate) next_hop_networks: Option<Vec<IpNet>>,
-    /// Maximum lifetime of a login token. `None` uses the default.
-    pub(crate) token_lifetime_max: Option<Duration>,
     /// Submission accounts.
     pub(crate) accounts: AccountIndex,
     pub(crate) token_issuer: Option<TokenIssuer>,
@@ -149,8 +98,6 @@ pub struct Catalog {
     pub(crate) allowed_senders: Vec<AllowedSenderNetwork>,
     /// Indices into `allowed_senders`, by declared domain.
     pub(crate) permitted_sender_networks: HashMap<Arc<str>, Vec<usize>>,
-    /// The declared domains that set `outbound.recordSubject`.
-    pub(crate) subject_domains: HashSet<Arc<str>>,
     pub(crate) rewriting: RewritingIndex,
     /// The pool's smart hosts, in order.
     pub(crate) smart_hosts: Arc<[SmartHost]>,
@@ -158,19 +105,8 @@ pub struct Catalog {
     pub(crate) smart_hosts_by_domain: HashMap<Arc<str>, Arc<[SmartHost]>>,
     /// Smart hosts of removed domains, for mail still in the queue.
     pub(crate) former_senders: Vec<RemovedSenderDomain>,
-    /// Token endpoints may be at private addresses.
-    pub(crate) private_token_endpoints: bool,
-    /// Restrictions on which recipients may receive mail.
-    pub(crate) recipient_restrictions: RecipientRestrictions,
-    pub(crate) dns_servers: Vec<SocketAddr>,
-    pub(crate) retry_schedule: RetrySchedule,
-    pub(crate) address_log_detail: AddressDetail,
     pub(crate) dkim_settings: Vec<DkimSettings>,
     pub(crate) edge_settings: Option<EdgeSettings>,
-    /// The relay's hostname.
-    pub(crate) hostname: Option<Arc<str>>,
-    /// The postmaster's address, as the operator passes it on from the EdgePools.
-    pub(crate) postmaster: Option<Arc<str>>,
     /// The edge nodes' hostname, if their pool sets one.
     pub(crate) edge_hostname: Option<Arc<str>>,
     /// The delivery nodes' hostname, if their pool sets one.
@@ -178,12 +114,6 @@ pub struct Catalog {
     pub(crate) delivery_settings: Option<DeliverySettings>,
     pub(crate) delivery_pools: Arc<[crate::DeclaredDeliveryPool]>,
     pub(crate) pool_assignments: crate::PoolAssignments,
-    pub(crate) block_list_checks: Option<crate::BlockListChecks>,
-    pub(crate) rate_limit_settings: Arc<PacingConfig>,
-    pub(crate) event_history_settings: EventSettings,
-    pub(crate) suppression_settings: SuppressionSettings,
-    pub(crate) reputation: Option<ReputationBody>,
-    pub(crate) webhook_networks: Vec<IpNet>,
     pub(crate) cluster_namespace: Option<String>,
     pub(crate) event_sinks: Vec<Arc<WebhookSettings>>,
     pub(crate) return_path_domains: ReturnPathDomains,
@@ -209,6 +139,27 @@ impl Catalog {
     /// Returns why a newer configuration could not be applied, if any.
     pub fn outdated_reason(&self) -> Option<&str> {
         self.outdated_reason.as_deref()
+    }
+
+    /// Returns the RelayCluster's settings.
+    pub fn cluster(&self) -> &ClusterSettings {
+        &self.cluster
+    }
+
+    /// Returns the settings of the RelayDomain with this declared name, which may be a wildcard.
+    pub fn domain(&self, declared: &str) -> Option<&DomainSettings> {
+        self.domains.get(declared).map(Arc::as_ref)
+    }
+
+    /// Returns the settings for a tenant's mail from `sender_domain` (lowercase A-labels), or `None`
+    /// if the domain is undeclared or another tenant's.
+    pub fn outbound_settings_for(
+        &self,
+        tenant: &str,
+        sender_domain: &str,
+    ) -> Option<&OutboundDomainSettings> {
+        let domain = self.domain(self.declared_outbound_domain(sender_domain)?)?;
+        domain.outbound.as_ref().filter(|it| *it.tenant == *tenant)
     }
 
     /// Returns the inbound settings for `domain` (lowercase A-labels), or `None` if it is not an
@@ -265,7 +216,7 @@ impl Catalog {
     /// # Errors
     /// Fails if the address is forbidden.
     pub fn check_next_hop(&self, ip: IpAddr) -> Result<(), ForbiddenAddress> {
-        check_next_hop(ip, self.next_hop_networks.as_deref())
+        check_next_hop(ip, self.cluster.next_hop_networks.as_deref())
     }
 
     /// The smart hosts of the node's pool, which the administrator chose.
@@ -367,25 +318,23 @@ impl Catalog {
     /// Returns true if the history keeps the subject of a tenant's mail from `sender_domain`
     /// (lowercase A-labels).
     pub fn records_subject(&self, tenant: &str, sender_domain: &str) -> bool {
-        let declared = self.declarations.outbound_declaration_for(sender_domain);
-        declared.is_some_and(|declared| {
-            *declared.tenant == *tenant && self.subject_domains.contains(&declared.domain)
-        })
+        self.outbound_settings_for(tenant, sender_domain)
+            .is_some_and(|outbound| outbound.record_subject)
     }
 
     /// Returns the retry schedule for deferred mail.
     pub fn retry_schedule(&self) -> &RetrySchedule {
-        &self.retry_schedule
+        &self.cluster.retry
     }
 
     /// Returns how much of each email address is logged.
     pub fn address_log_detail(&self) -> AddressDetail {
-        self.address_log_detail
+        self.cluster.log_addresses
     }
 
     /// Returns the DNS servers to use. Empty means the system's `resolv.conf`.
     pub fn dns_servers(&self) -> &[SocketAddr] {
-        &self.dns_servers
+        &self.cluster.resolvers
     }
 
     /// Returns the edge settings, if an EdgePool is declared.
@@ -396,13 +345,13 @@ impl Catalog {
     /// Returns the address that an EdgePool declares for the relay's postmaster.
     pub fn postmaster(&self) -> Option<&str> {
         let of_pool = || self.edge_settings.as_ref()?.postmaster.as_deref();
-        self.postmaster.as_deref().or_else(of_pool)
+        self.cluster.postmaster.as_deref().or_else(of_pool)
     }
 
     /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessHostnames`] for a node's
     /// effective name.
     pub fn hostname(&self) -> Option<&str> {
-        self.hostname.as_deref()
+        self.cluster.hostname.as_deref()
     }
 
     /// Returns the hostname set by the node's EdgePool.
@@ -418,7 +367,7 @@ impl Catalog {
     /// Returns the declared hostnames of the relay's edge nodes. An MX record that names one is a
     /// loop.
     pub fn own_edge_hostnames(&self) -> impl Iterator<Item = &str> {
-        let names = [&self.edge_hostname, &self.hostname];
+        let names = [&self.edge_hostname, &self.cluster.hostname];
         names.into_iter().filter_map(|name| name.as_deref())
     }
 
@@ -436,7 +385,7 @@ impl Catalog {
     /// Returns the delivery rate settings (provider limits, tenant weights and reply rules): the
     /// built-in ones with the RelayCluster's overrides.
     pub fn rate_limit_settings(&self) -> &Arc<PacingConfig> {
-        &self.rate_limit_settings
+        &self.cluster.pacing
     }
 
     /// Returns the name of the node's DeliveryPool (`default` if none is declared) and the limits
@@ -450,22 +399,22 @@ impl Catalog {
 
     /// Returns true if smart host token endpoints may use loopback and private addresses.
     pub fn private_token_endpoints(&self) -> bool {
-        self.private_token_endpoints
+        self.cluster.private_token_endpoints
     }
 
     /// Returns the retention settings for event history on queue nodes.
     pub fn event_history_settings(&self) -> EventSettings {
-        self.event_history_settings
+        self.cluster.events
     }
 
     /// Returns the settings for automatically adding recipients to the suppression list.
     pub fn suppression_settings(&self) -> SuppressionSettings {
-        self.suppression_settings
+        self.cluster.suppression
     }
 
     /// Returns the thresholds for senders' bounce and complaint rates, if these are watched.
     pub fn reputation(&self) -> Option<&ReputationBody> {
-        self.reputation.as_ref()
+        self.cluster.reputation.as_ref()
     }
 
     /// The RelayCluster's namespace, whose resources are the administrator's own.
@@ -476,7 +425,7 @@ impl Catalog {
 
     /// Private networks in which webhook receivers may be.
     pub fn webhook_networks(&self) -> &[IpNet] {
-        &self.webhook_networks
+        &self.cluster.sink_networks
     }
 
     /// Returns true if there are no inbound domains, permitted networks or accounts.
@@ -547,7 +496,9 @@ impl Catalog {
 
     /// Returns the maximum lifetime of a token that may log in.
     pub fn token_lifetime_max(&self) -> Duration {
-        self.token_lifetime_max.unwrap_or(TOKEN_LIFETIME_DEFAULT)
+        self.cluster
+            .token_lifetime_max
+            .unwrap_or(TOKEN_LIFETIME_DEFAULT)
     }
 
     /// Returns the issuer of ServiceAccount tokens, or `None` if token logins are unavailable.
@@ -650,7 +601,7 @@ impl Catalog {
     /// Returns the test inbox server that `delivery.catch` names, which receives caught mail
     /// instead of the real recipients.
     pub fn catch_inbox_server(&self) -> Option<&Target> {
-        self.recipient_restrictions.catch.as_ref()
+        self.cluster.recipient_restrictions.catch.as_ref()
     }
 
     /// Returns how mail to `recipient` is handled under the RelayCluster's `spec.delivery`.
@@ -659,7 +610,7 @@ impl Catalog {
             only_to,
             redirect_to,
             catch,
-        } = &self.recipient_restrictions;
+        } = &self.cluster.recipient_restrictions;
         let is_named = only_to.iter().any(|one| one.matches_address(recipient));
         match redirect_to {
             _ if is_named => RecipientDisposition::Open,

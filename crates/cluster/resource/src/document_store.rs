@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::account::{Account, normalize_username};
-use crate::addresses::AddressPattern;
 use crate::applied_pool::{self, DecodedNodePool};
 use crate::ca_bundle::CaBundle;
-use crate::catalog::{AllowedSenderNetwork, Catalog, DkimSettings, NetworkPrincipal};
+use crate::catalog::{AllowedSenderNetwork, Catalog, NetworkPrincipal};
+use crate::cluster_settings::ClusterSettings;
 pub use crate::decode::EncryptedDkimKey;
-use crate::decode::{self, Cluster, DecodeError, DecodedAccount, Domain, decode_protobuf_body};
-use crate::document::{CaBundleBody, DocumentKey, DocumentKind, DomainBody};
-use crate::kind::DEFAULT_MAIL_CLASS;
+use crate::decode::{self, DecodeError, decode_protobuf_body};
+use crate::document::{CaBundleBody, DocumentKey, DocumentKind};
+use crate::domain_settings::DomainSettings;
 use crate::route::{RemovedDomainRoute, RemovedSenderDomain};
 use crate::seal::SealedSecret;
 use crate::sink::WebhookSettings;
@@ -24,12 +24,12 @@ use crate::wildcard::{DomainDeclaration, DomainDeclarationIndex, MATCH_ALL_WILDC
 /// A node's decoded documents. An unusable update is rejected and the previous version is kept.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigDocumentStore {
-    clusters: BTreeMap<DocumentKey, Cluster>,
-    domains: BTreeMap<DocumentKey, Domain>,
+    clusters: BTreeMap<DocumentKey, Arc<ClusterSettings>>,
+    domains: BTreeMap<DocumentKey, Arc<DomainSettings>>,
     /// Removed domains kept for queued mail, with their retirement time in Unix milliseconds.
-    retired: BTreeMap<DocumentKey, (Domain, u64)>,
+    retired: BTreeMap<DocumentKey, (DomainSettings, u64)>,
     keys: BTreeMap<DocumentKey, EncryptedDkimKey>,
-    accounts: BTreeMap<DocumentKey, DecodedAccount>,
+    accounts: BTreeMap<DocumentKey, Account>,
     credentials: BTreeMap<DocumentKey, SealedSecret>,
     issuers: BTreeMap<DocumentKey, TokenIssuer>,
     pools: BTreeMap<DocumentKey, DecodedNodePool>,
@@ -45,8 +45,8 @@ pub struct ConfigDocumentStore {
 /// Previous versions of the changed domains and accounts, for rollback on a name conflict.
 #[derive(Default)]
 struct RollbackVersions {
-    domains: BTreeMap<DocumentKey, Option<Domain>>,
-    accounts: BTreeMap<DocumentKey, Option<DecodedAccount>>,
+    domains: BTreeMap<DocumentKey, Option<Arc<DomainSettings>>>,
+    accounts: BTreeMap<DocumentKey, Option<Account>>,
     /// The changed pools, which are compared with each other after all upserts.
     pools: Vec<DocumentKey>,
 }
@@ -95,8 +95,8 @@ impl ConfigDocumentStore {
         match key.kind {
             DocumentKind::AddressTable => drop(self.table_parts.insert(key.clone(), body.clone())),
             DocumentKind::RelayCluster => {
-                let cluster = decode::decode_cluster(decode_protobuf_body(body)?)?;
-                self.clusters.insert(key.clone(), cluster);
+                let cluster = ClusterSettings::decode(body)?;
+                self.clusters.insert(key.clone(), Arc::new(cluster));
             }
             DocumentKind::DkimKey => {
                 let signing_key = decode::decode_dkim_key(decode_protobuf_body(body)?)?;
@@ -129,26 +129,23 @@ impl ConfigDocumentStore {
                 self.issuers.insert(key.clone(), issuer);
             }
             DocumentKind::SubmissionAccount => {
-                let login = decode::decode_account(key, decode_protobuf_body(body)?)?;
-                let former = self.accounts.insert(key.clone(), login);
+                let former = self
+                    .accounts
+                    .insert(key.clone(), Account::decode(key, body)?);
                 changed.accounts.entry(key.clone()).or_insert(former);
             }
             DocumentKind::RelayDomain => {
-                let mut body: DomainBody = decode_protobuf_body(body)?;
-                if let Some(retired) = body.retired.take() {
-                    body.domain = retired.domain;
-                    (body.inbound, body.outbound) = (retired.inbound, retired.outbound);
-                    let former = (decode::domain(body)?, retired.since_ms);
-                    self.retired.insert(key.clone(), former);
+                let mut domain = DomainSettings::decode(body)?;
+                if let Some(since_ms) = domain.retired_since_ms {
+                    self.retired.insert(key.clone(), (domain, since_ms));
                     self.domains.remove(key);
                     return Ok(());
                 }
-                let mut domain = decode::domain(body)?;
                 if let Some(former) = self.domains.get(key) {
                     domain.tables.reuse_unchanged(&former.tables);
                 }
                 self.retired.remove(key);
-                let former = self.domains.insert(key.clone(), domain);
+                let former = self.domains.insert(key.clone(), Arc::new(domain));
                 changed.domains.entry(key.clone()).or_insert(former);
             }
         }
@@ -238,21 +235,7 @@ impl ConfigDocumentStore {
         catalog.cluster_namespace = self.clusters.keys().next().map(|key| key.namespace.clone());
         // There should be one cluster document. With two, every node uses the first by name.
         if let Some(cluster) = self.clusters.values().next() {
-            catalog.dns_servers = cluster.resolvers.clone();
-            catalog.retry_schedule = cluster.retry.clone().unwrap_or_default();
-            catalog.address_log_detail = cluster.log_addresses;
-            catalog.hostname = cluster.hostname.clone();
-            catalog.private_token_endpoints = cluster.private_token_endpoints;
-            catalog.recipient_restrictions = cluster.recipient_restrictions.clone();
-            catalog.event_history_settings = cluster.events;
-            catalog.suppression_settings = cluster.suppression;
-            catalog.reputation = cluster.reputation;
-            catalog.webhook_networks = cluster.sink_networks.clone();
-            catalog.rate_limit_settings = cluster.pacing.clone();
-            catalog.next_hop_networks = cluster.next_hop_networks.clone();
-            catalog.token_lifetime_max = cluster.token_lifetime_max;
-            catalog.block_list_checks = cluster.block_list_checks.clone();
-            catalog.postmaster = cluster.postmaster.clone();
+            catalog.cluster = cluster.clone();
             if !cluster.pool_assignments.pools().is_empty() {
                 catalog.pool_assignments = cluster.pool_assignments.clone();
             }
@@ -260,6 +243,9 @@ impl ConfigDocumentStore {
         catalog.token_issuer = self.issuers.values().next().cloned();
         let mut declared = DomainDeclarationIndex::default();
         for domain in self.domains.values() {
+            catalog
+                .domains
+                .insert(domain.domain.clone(), domain.clone());
             declared.add(DomainDeclaration {
                 domain: domain.domain.clone(),
                 tenant: domain.tenant.clone(),
@@ -286,15 +272,9 @@ impl ConfigDocumentStore {
                 rules.sender_map.clone_from(&domain.tables.senders);
                 all.insert(domain.domain.clone(), rules);
             }
-            catalog
-                .dkim_settings
-                .extend(outbound.sign.map(|defer_without| DkimSettings {
-                    tenant: outbound.tenant.clone(),
-                    domain: domain.domain.clone(),
-                    keys: Vec::new(),
-                    defer_without_key: defer_without,
-                    sign_headers: outbound.sign_headers.clone(),
-                }));
+            if outbound.signs {
+                catalog.dkim_settings.push(outbound.dkim.clone());
+            }
             let allowed_senders = outbound
                 .networks
                 .iter()
@@ -305,15 +285,12 @@ impl ConfigDocumentStore {
                         class: outbound.class.clone(),
                         name: format!("network {network} of {}", domain.domain).into(),
                         domain: domain.domain.clone(),
-                        messages_per_hour: outbound.limits.messages,
-                        recipients_per_hour: outbound.limits.recipients,
+                        messages_per_hour: outbound.messages_per_hour,
+                        recipients_per_hour: outbound.recipients_per_hour,
                     },
                 });
             catalog.allowed_senders.extend(allowed_senders);
             catalog.unsubscribe.add(&domain.domain, outbound);
-            if outbound.record_subject {
-                catalog.subject_domains.insert(domain.domain.clone());
-            }
             if !outbound.smart_hosts.is_empty() {
                 let hosts = outbound.smart_hosts.clone();
                 catalog
@@ -338,44 +315,22 @@ impl ConfigDocumentStore {
     }
 
     fn add_accounts_to_catalog(&self, catalog: &mut Catalog) {
-        if self.accounts.is_empty() {
-            return;
-        }
-        let outbound = |domain: &'_ Domain| {
-            let outbound = domain.outbound.as_ref()?;
-            Some((domain.domain.clone(), outbound.class.clone()))
-        };
-        let classes: HashMap<Arc<str>, Arc<str>> =
-            self.domains.values().filter_map(outbound).collect();
-        for (key, login) in &self.accounts {
-            let class_of = |sender: &AddressPattern| {
-                let declared = catalog.declarations.outbound_pattern_for(sender.domain())?;
-                classes.get(declared).cloned()
-            };
-            let class = login.class.clone();
-            let class = class.or_else(|| login.senders.first().and_then(class_of));
-            let account = Account {
-                name: format!("account {} of {}", login.username, key.namespace).into(),
-                username: login.username.clone(),
-                tenant: key.namespace.as_str().into(),
-                class: class.unwrap_or_else(|| DEFAULT_MAIL_CLASS.into()),
-                verifiers: login.verifiers.clone(),
-                api_keys: login.api_keys.clone(),
-                service_account: login.service_account.as_deref().map(Into::into),
-                networks: login.networks.clone(),
-                messages_per_hour: login.limits.messages,
-                recipients_per_hour: login.limits.recipients,
-                suspended: login.suspended,
-                send_on_behalf: login.send_on_behalf,
-                sender_patterns: login.senders.clone(),
-                declared: catalog.declarations.clone(),
-            };
+        for account in self.accounts.values() {
+            let mut account = account.clone();
+            account.declared = catalog.declarations.clone();
+            let inherited = account.sender_patterns.first().and_then(|sender| {
+                let domain = catalog.domain(catalog.declared_outbound_domain(sender.domain())?)?;
+                Some(domain.outbound.as_ref()?.class.clone())
+            });
+            if let Some(class) = inherited.filter(|_| !account.has_own_class) {
+                account.class = class;
+            }
             catalog.accounts.add(account);
         }
     }
 
     /// Adds to the catalog the settings that a removed domain's queued mail still needs.
-    fn add_retired_domain(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
+    fn add_retired_domain(&self, catalog: &mut Catalog, former: &DomainSettings, since_ms: u64) {
         let name = &former.domain;
         catalog
             .removed
@@ -393,20 +348,12 @@ impl ConfigDocumentStore {
             smart_hosts: outbound.smart_hosts.clone(),
         });
         // If the tenant declares the domain again, the new signing settings apply.
-        let again = |live: &Domain| {
+        let again = |live: &Arc<DomainSettings>| {
             let mut outbound_of = live.outbound.iter();
             live.domain == *name && outbound_of.any(|live| live.tenant == outbound.tenant)
         };
-        if let Some(defer_without) = outbound.sign
-            && !self.domains.values().any(again)
-        {
-            catalog.retain_dkim_for_removed_domain(DkimSettings {
-                tenant: outbound.tenant.clone(),
-                domain: name.clone(),
-                keys: Vec::new(),
-                defer_without_key: defer_without,
-                sign_headers: outbound.sign_headers.clone(),
-            });
+        if outbound.signs && !self.domains.values().any(again) {
+            catalog.retain_dkim_for_removed_domain(outbound.dkim.clone());
         }
     }
 }

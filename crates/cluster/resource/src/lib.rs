@@ -14,7 +14,7 @@
 //! | YAML to types | `text`, `node`, `lenient`, `hint`, `names`, `parse` |
 //! | One resource to a document | `validate`, `encode`, `kind/*/encode`, `document`, `seal` |
 //! | Checks across resources | `compile`, `ownership`, `account_claims` |
-//! | Documents to a catalog | `decode`, `document_store`, `catalog`, `route` |
+//! | Documents to a catalog | `decode`, `*_settings`, `account`, `document_store`, `catalog`, `route` |
 //!
 //! The other modules each cover one feature across these stages, such as `smart_host`, `pacing`,
 //! `sink` or `dkim`.
@@ -29,6 +29,7 @@ mod applied_pool;
 mod block_list_checks;
 mod ca_bundle;
 mod catalog;
+mod cluster_settings;
 mod compile;
 mod decode;
 mod delivery_pools;
@@ -36,6 +37,7 @@ mod delivery_settings;
 pub mod dkim;
 pub mod document;
 mod document_store;
+mod domain_settings;
 mod dsn_domains;
 mod edge_settings;
 pub mod encode;
@@ -97,7 +99,8 @@ pub use block_list_checks::{
     BlockListChecks, BlockListChecksSpec, BlockListPlan, CheckedList, CheckedListSpec,
 };
 pub use ca_bundle::{CA_BUNDLE_FILE_NAME, CaBundle, CaBundleError, read_ca_bundle};
-pub use catalog::{Catalog, DkimSettings, InboundDomainSettings, NetworkPrincipal, RetrySchedule};
+pub use catalog::{Catalog, DkimSettings, NetworkPrincipal};
+pub use cluster_settings::{ClusterSettings, RetrySchedule};
 pub use compile::{
     AccountPasswordFile, CaBundleFile, CompiledResources, DkimKeyFile, SmartHostCredentialFile,
     WebhookSecretsFile, compile_dir, compile_files_to_catalog,
@@ -110,6 +113,7 @@ pub use document::{
     FeatureLevelRequirement,
 };
 pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
+pub use domain_settings::{DomainSettings, InboundDomainSettings, OutboundDomainSettings};
 pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains, FALLBACK_SENDER_FIELD};
 pub use edge_settings::{
     EdgeSettings, HttpSettings, LOCAL_LISTENER_NAME, ListenerSettings, TrustedProxyNetworks,
@@ -139,7 +143,9 @@ pub use parse::{Metadata, declares_account, declares_nothing};
 pub use pool_assignment::{
     BOUNCE_MAIL_CLASS, FEEDBACK_MAIL_CLASS, PoolAssignment, PoolAssignments, describe_unserved_mail,
 };
-pub use recipient_restrictions::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
+pub use recipient_restrictions::{
+    CAUGHT_TENANT_PREFIX, RecipientDisposition, RecipientRestrictions,
+};
 pub use recipients::RecipientValidation;
 pub use requirement::{
     edge_pool_for_older_nodes, pool_for_older_nodes, pool_without_sending_settings,

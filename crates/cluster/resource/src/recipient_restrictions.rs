@@ -5,7 +5,9 @@ use std::sync::Arc;
 use message::Mailbox;
 
 use crate::addresses::AddressPattern;
-use crate::target::Target;
+use crate::decode::DecodeError;
+use crate::document::ClusterBody;
+use crate::target::{Target, decode_target};
 
 /// Prefix of the header field that is prepended to mail diverted to the test inbox server. The
 /// field's value is the message's tenant.
@@ -26,11 +28,32 @@ pub enum RecipientDisposition {
 
 /// A RelayCluster's recipient restrictions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecipientRestrictions {
+pub struct RecipientRestrictions {
     /// Allowed recipients. Empty allows all.
     pub only_to: Vec<AddressPattern>,
     /// The address that receives mail for recipients outside `only_to`.
     pub redirect_to: Option<Mailbox>,
     /// The test inbox server that receives mail for recipients outside `only_to`.
     pub catch: Option<Target>,
+}
+
+impl RecipientRestrictions {
+    pub(crate) fn from_body(body: &ClusterBody) -> Result<RecipientRestrictions, DecodeError> {
+        let catch = body.catch.as_ref().map(|target| decode_target(target, ""));
+        Ok(RecipientRestrictions {
+            only_to: (body.declared_only_to().iter())
+                .map(|text| AddressPattern::parse(text))
+                .collect::<Result<_, _>>()?,
+            catch: catch.transpose()?,
+            redirect_to: match body.redirect_to.as_str() {
+                "" => None,
+                to => Some(
+                    Mailbox::parse(to, true).map_err(|error| DecodeError::RedirectTo {
+                        address: to.into(),
+                        error,
+                    })?,
+                ),
+            },
+        })
+    }
 }

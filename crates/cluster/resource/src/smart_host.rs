@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sasl::Mechanism;
 
-use crate::decode::DecodeError;
+use crate::decode::{DecodeError, zero_as_none};
 use crate::document::{
     CredentialBody, Document, DocumentAudience, DocumentKey, DocumentKind, OAuthBody, SmartHostBody,
 };
@@ -141,11 +141,6 @@ pub(crate) fn parse(
         single_signature: known.single_signature,
         owner: None,
     })
-}
-
-/// Converts a limit of 0 to `None`.
-fn zero_as_none(limit: u32) -> Option<u32> {
-    (limit > 0).then_some(limit)
 }
 
 fn parse_auth(

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use message::Mailbox;
 
 use crate::catalog::Catalog;
-use crate::decode::DecodedOutboundSettings;
 use crate::document::UnsubscribeBody;
+use crate::domain_settings::OutboundDomainSettings;
 use crate::encode::FieldErrorCollector;
 use crate::kind::UnsubscribeSpec;
 use crate::validate::{DomainError, parse_dns_label, parse_domain};
@@ -36,7 +36,7 @@ pub(crate) struct UnsubscribeIndex {
 }
 
 impl UnsubscribeIndex {
-    pub(crate) fn add(&mut self, domain: &Arc<str>, outbound: &DecodedOutboundSettings) {
+    pub(crate) fn add(&mut self, domain: &Arc<str>, outbound: &OutboundDomainSettings) {
         let Some(UnsubscribeBody { url, classes }) = outbound.unsubscribe.clone() else {
             return;
         };

@@ -261,6 +261,14 @@ pub(crate) fn parse_trusted_network(text: &str) -> Result<IpNet, NetworkError> {
     Ok(net)
 }
 
+/// Applies [`parse_trusted_network`] to a list.
+pub(crate) fn parse_trusted_networks(texts: &[String]) -> Result<Vec<IpNet>, NetworkError> {
+    texts
+        .iter()
+        .map(|text| parse_trusted_network(text))
+        .collect()
+}
+
 /// Private networks (RFC 1918, RFC 4193) and loopback.
 pub(crate) const PRIVATE_NETWORKS: [&str; 6] = [
     "10.0.0.0/8",
