@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use resource::encode::{self, AccountSecret, ResourceId};
+use resource::encode::{self, AccountSecret, ResourceId, ResourceSource};
 use resource::{
     AccountCandidate, AccountRefusal, AccountState, Cluster, Document, DomainClaimRejection,
     SenderDomainOwners, SubmissionAccount, validate_accounts,
@@ -78,7 +78,7 @@ pub fn compile(
     let claims: Vec<AccountCandidate<'_>> = admitted
         .map(|((account, _), username)| username_claim(account, username))
         .collect();
-    let mut judged = validate_accounts(domains, &claims).into_iter();
+    let mut judged = validate_accounts(domains, &claims, ResourceSource::Kubernetes).into_iter();
     let mut all = CompiledAccounts::default();
     for (((account, secret_value), secret), username) in accounts.iter().zip(secrets).zip(usernames)
     {

@@ -538,7 +538,9 @@ fn condition_reason_for_rejection(refusal: &DomainClaimRejection) -> Reason {
         DomainClaimRejection::OwnershipNotVerified { .. } => Reason::OwnershipNotVerified,
         DomainClaimRejection::DomainConflict { .. } => Reason::DomainConflict,
         DomainClaimRejection::NetworkNotAllowed { .. } => Reason::NetworkNotAllowed,
-        DomainClaimRejection::Invalid { .. } => Reason::Invalid,
+        DomainClaimRejection::ForeignDomain(_) | DomainClaimRejection::Invalid { .. } => {
+            Reason::Invalid
+        }
     }
 }
 

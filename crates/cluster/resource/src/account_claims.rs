@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use crate::account::normalize_username;
 use crate::addresses::AddressPattern;
+use crate::encode::ResourceSource;
 use crate::kind::{RelayDomainSpec, SubmissionAccountSpec};
 use crate::wildcard::{DomainDeclaration, DomainDeclarationIndex, parse_domain_or_wildcard};
 
@@ -39,7 +40,7 @@ impl SenderDomainOwners {
 
     /// Returns a rejection for each sender whose domain the namespace does not own. Nodes also
     /// check each address, so the account can still use its other senders.
-    pub fn refusals_for_unowned_senders(
+    fn refusals_for_unowned_senders(
         &self,
         namespace: &str,
         spec: &SubmissionAccountSpec,
@@ -66,7 +67,7 @@ pub struct AccountCandidate<'a> {
     pub namespace: &'a str,
     /// The account's resource name.
     pub name: &'a str,
-    /// `metadata.creationTimestamp`, seconds since 1970.
+    /// `metadata.creationTimestamp`, seconds since 1970. In a directory, the resource's position.
     pub created: i64,
     /// The account's login name ([`crate::encode::account_username`]).
     pub username: &'a str,
@@ -170,10 +171,13 @@ impl std::fmt::Display for AccountRefusal {
 pub fn validate_accounts(
     domains: &SenderDomainOwners,
     claims: &[AccountCandidate<'_>],
+    source: ResourceSource,
 ) -> Vec<Vec<AccountRefusal>> {
-    // Prevent squatting on usernames in another tenant's namespace or domain.
+    // Prevent squatting on usernames in another tenant's namespace or domain. A directory has one
+    // author, who may choose any name.
     let is_own = |claim: &AccountCandidate<'_>| match claim.username.rsplit_once('@') {
         None => true,
+        Some(_) if source == ResourceSource::Files => true,
         Some((_, suffix)) => {
             let domain = parse_domain_or_wildcard(suffix);
             let is_domain =

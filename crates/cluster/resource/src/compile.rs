@@ -4,13 +4,14 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use sasl::ScramVerifier;
 
-use crate::account::normalize_username;
-use crate::account_claims::SenderDomainOwners;
+use crate::account_claims::{
+    AccountCandidate, AccountRefusal, SenderDomainOwners, validate_accounts,
+};
 use crate::addresses::AddressPattern;
 use crate::alias_loader::AliasSource;
+use crate::applied_pool;
 use crate::ca_bundle::CaBundle;
 use crate::catalog::Catalog;
 use crate::delivery_pools::DeclaredDeliveryPool;
@@ -27,8 +28,7 @@ use crate::kind::{
     SmartHostSpec, SubmissionAccountSpec,
 };
 use crate::ownership::{
-    Cluster, DomainClaimRejection, NAMESPACE_NAME_LABEL, disallowed_networks,
-    find_other_tenants_sender, is_namespace_allowed,
+    AdmissionRules, Cluster, DomainClaim, DomainClaimRejection, NAMESPACE_NAME_LABEL,
 };
 use crate::parse::{self, ResourceSpec, SourceLocation, parse_file};
 use crate::pool_assignment::describe_unserved_mail;
@@ -36,11 +36,9 @@ use crate::route::SmartHost;
 use crate::sink::WebhookSecrets;
 use crate::target::namespaced_secret_name;
 use crate::unmatched_settings::unmatched_setting_warnings;
-use crate::validate::parse_trusted_network;
 use crate::wildcard::{
     MATCH_ALL_WILDCARD, parse_domain_or_wildcard, strip_wildcard_prefix, wildcards_of,
 };
-use crate::{applied_pool, return_path};
 
 /// The compiled resources of a directory.
 #[derive(Clone, Debug, Default)]
@@ -288,15 +286,9 @@ impl<'a> ResourceCompiler<'a> {
         }
         self.collect_signed_domains(documents);
         self.collect_account_senders(documents);
-        let mut claims: HashMap<String, &SourceLocation> = HashMap::new();
-        for document in documents {
-            if let ResourceSpec::RelayDomain(spec) = &document.resource {
-                self.compile_domain(document, spec, &mut claims);
-            }
-        }
+        self.compile_domains(documents);
         self.compile_accounts(documents);
         self.compile_event_sinks(documents);
-        self.check_referenced_domains(documents);
         self.warn_of_unused_pacing(documents);
         self.check_pool_assignments(documents);
         let unmatched = unmatched_setting_warnings(documents, self.compiled.edge.as_ref());
@@ -316,9 +308,8 @@ impl<'a> ResourceCompiler<'a> {
     }
 
     fn collect_signed_domains(&mut self, documents: &'a [parse::ParsedResource]) {
-        for document in documents {
-            if let ResourceSpec::RelayDomain(spec) = &document.resource
-                && let Some(outbound) = &spec.outbound
+        for (document, spec) in declared_domains(documents) {
+            if let Some(outbound) = &spec.outbound
                 && outbound.dkim.mode == DkimMode::Imported
                 && let Ok(domain) = parse_domain_or_wildcard(&spec.domain)
             {
@@ -459,32 +450,61 @@ impl<'a> ResourceCompiler<'a> {
         }
     }
 
+    fn admission_rules(&self) -> AdmissionRules<'a> {
+        AdmissionRules {
+            source: ResourceSource::Files,
+            cluster: self.cluster.map(|(namespace, spec)| Cluster {
+                namespace,
+                access: &spec.access,
+            }),
+            limits_own_networks: self.restricts_networks,
+        }
+    }
+
+    fn compile_domains(&mut self, documents: &'a [parse::ParsedResource]) {
+        let domains = Vec::from_iter(declared_domains(documents));
+        let labels = Vec::from_iter(domains.iter().map(|(it, _)| namespace_labels(&it.tenant)));
+        let claims: Vec<DomainClaim<'_>> = (domains.iter().zip(&labels).zip(0..))
+            .map(|((&(document, spec), labels), position)| DomainClaim {
+                namespace: &document.tenant,
+                name: &document.name,
+                created: position,
+                labels,
+                spec,
+                // A RelayCluster that asks for proof is an error of its own.
+                ownership_verified: true,
+            })
+            .collect();
+        let rejections = self.admission_rules().domain_rejections(&claims);
+        for (&(document, spec), rejections) in domains.iter().zip(rejections) {
+            if let Ok(domain) = parse_domain_or_wildcard(&spec.domain) {
+                self.compile_domain(document, spec, domain);
+            }
+            for rejection in rejections {
+                let text = match &rejection {
+                    DomainClaimRejection::DomainConflict { domain, holder } => format!(
+                        "domain {domain} is already configured by {}; remove one of them",
+                        locate(documents, "RelayDomain", holder)
+                    ),
+                    DomainClaimRejection::ForeignDomain(error) => error.text.clone(),
+                    other => other.to_string(),
+                };
+                self.problems.push(
+                    document
+                        .location
+                        .problem_at_field(rejection.field_path(), text),
+                );
+            }
+        }
+    }
+
     fn compile_domain(
         &mut self,
-        document: &'a parse::ParsedResource,
+        document: &parse::ParsedResource,
         spec: &RelayDomainSpec,
-        claims: &mut HashMap<String, &'a SourceLocation>,
+        domain: String,
     ) {
         let location = &document.location;
-        let domain = match parse_domain_or_wildcard(&spec.domain) {
-            Ok(domain) => domain,
-            Err(error) => {
-                return self
-                    .problems
-                    .push(location.problem_at_field("spec.domain", error.to_string()));
-            }
-        };
-        if let Some(first) = claims.get(&domain) {
-            let resource = first.resource.as_deref().unwrap_or_default();
-            let text = format!(
-                "domain {domain} is already configured by {resource} in {}; remove one of them",
-                first.file_and_line()
-            );
-            return self
-                .problems
-                .push(location.problem_at_field("spec.domain", text));
-        }
-        claims.insert(domain.clone(), location);
         self.warn_about_domain(document, spec, &domain);
         let compiled =
             encode::encode_relay_domain(document.resource_id(), spec, ResourceSource::Files);
@@ -496,10 +516,6 @@ impl<'a> ResourceCompiler<'a> {
         self.compiled.documents.extend(parts);
         let aliases = AliasSource::of_domain(id, spec);
         self.compiled.alias_sources.extend(aliases);
-        for refusal in self.access_violations(document, spec) {
-            self.problems
-                .push(location.problem_at_field(refusal.field_path(), refusal.to_string()));
-        }
         let outbound = spec.outbound.iter();
         self.collect_credentials(
             document,
@@ -583,40 +599,6 @@ impl<'a> ResourceCompiler<'a> {
         }
     }
 
-    /// Returns the domain's violations of the RelayCluster's access rules.
-    fn access_violations(
-        &self,
-        document: &parse::ParsedResource,
-        spec: &RelayDomainSpec,
-    ) -> Vec<DomainClaimRejection> {
-        let Some((namespace, cluster)) = self.cluster else {
-            return Vec::new();
-        };
-        let access = &cluster.access;
-        let own = [(NAMESPACE_NAME_LABEL.to_owned(), document.tenant.clone())];
-        if !is_namespace_allowed(
-            Cluster { namespace, access },
-            &document.tenant,
-            &BTreeMap::from(own),
-        ) {
-            let namespace = document.tenant.clone();
-            return vec![DomainClaimRejection::NamespaceNotAllowed { namespace }];
-        }
-        if spec.domain == MATCH_ALL_WILDCARD && document.tenant != namespace {
-            let namespace = document.tenant.clone();
-            return vec![DomainClaimRejection::EveryDomain { namespace }];
-        }
-        if !self.restricts_networks && document.tenant == namespace {
-            return Vec::new();
-        }
-        let bound: Vec<IpNet> = access
-            .networks
-            .iter()
-            .filter_map(|text| parse_trusted_network(text).ok())
-            .collect();
-        disallowed_networks(spec, &bound)
-    }
-
     fn value_or_record_errors<T>(
         &mut self,
         location: &SourceLocation,
@@ -656,32 +638,32 @@ impl<'a> ResourceCompiler<'a> {
 
     /// Compiles accounts. Runs after the domains, because it checks domain ownership.
     fn compile_accounts(&mut self, documents: &'a [parse::ParsedResource]) {
-        let domains = documents
-            .iter()
-            .filter_map(|document| match &document.resource {
-                ResourceSpec::RelayDomain(spec) => Some((document.tenant.as_str(), spec)),
-                _ => None,
-            });
-        let domains = SenderDomainOwners::new(domains);
-        let mut names: HashMap<String, &SourceLocation> = HashMap::new();
-        for document in documents {
+        let owners = declared_domains(documents).map(|(it, spec)| (it.tenant.as_str(), spec));
+        let secret = AccountSecret::default();
+        let accounts = Vec::from_iter(documents.iter().filter_map(|document| {
             let ResourceSpec::SubmissionAccount(spec) = &document.resource else {
-                continue;
+                return None;
             };
+            let username = encode::account_username(document.resource_id(), spec, &secret);
+            Some((document, spec, username))
+        }));
+        let claims: Vec<AccountCandidate<'_>> = (accounts.iter().zip(0..))
+            .map(|((document, spec, username), position)| AccountCandidate {
+                namespace: &document.tenant,
+                name: &document.name,
+                created: position,
+                username,
+                accepted_as: None,
+                spec,
+            })
+            .collect();
+        let refusals = validate_accounts(
+            &SenderDomainOwners::new(owners),
+            &claims,
+            ResourceSource::Files,
+        );
+        for (&(document, spec, _), refusals) in accounts.iter().zip(refusals) {
             let (location, named) = (&document.location, document.resource_id());
-            let secret = AccountSecret::default();
-            let username = encode::account_username(named, spec, &secret);
-            if let Some(first) = names.get(&normalize_username(&username)) {
-                let resource = first.resource.as_deref().unwrap_or_default();
-                let text = format!(
-                    "username `{username}` is already used by {resource} in {}; change one of the usernames",
-                    first.file_and_line()
-                );
-                self.problems
-                    .push(location.problem_at_field("spec.username", text));
-            } else {
-                names.insert(normalize_username(&username), location);
-            }
             let compiled = encode::encode_submission_account(named, spec, &secret);
             let compiled = self.value_or_record_errors(location, compiled);
             self.compiled.documents.extend(compiled);
@@ -706,9 +688,16 @@ impl<'a> ResourceCompiler<'a> {
                     spec: spec.clone(),
                 });
             }
-            for refusal in domains.refusals_for_unowned_senders(&document.tenant, spec) {
+            for refusal in refusals {
+                let text = match &refusal {
+                    AccountRefusal::UsernameConflict { username, holder } => format!(
+                        "username `{username}` is already used by {}; change one of the usernames",
+                        locate(documents, "SubmissionAccount", holder)
+                    ),
+                    other => other.to_string(),
+                };
                 self.problems
-                    .push(location.problem_at_field(refusal.field_path(), refusal.to_string()));
+                    .push(location.problem_at_field(refusal.field_path(), text));
             }
         }
     }
@@ -772,28 +761,20 @@ impl<'a> ResourceCompiler<'a> {
                 continue;
             };
             let (location, tenant) = (&document.location, &document.tenant);
-            if let Some((namespace, cluster)) = self.cluster {
-                let labels = BTreeMap::from([(NAMESPACE_NAME_LABEL.to_owned(), tenant.clone())]);
-                if !is_namespace_allowed(
-                    Cluster {
-                        namespace,
-                        access: &cluster.access,
-                    },
-                    tenant,
-                    &labels,
-                ) {
-                    let text = format!(
-                        "namespace {tenant} is not allowed by access.allowedNamespaces in the RelayCluster"
-                    );
-                    self.problems
-                        .push(location.problem_at_field("metadata.namespace", text));
-                }
-                if cluster.events.days == 0 {
-                    let text = "this webhook will receive no events because message history is disabled; set events.days in the RelayCluster";
-                    self.compiled
-                        .warnings
-                        .push(location.problem_at_field("", text));
-                }
+            if !(self.admission_rules()).admits_namespace(tenant, &namespace_labels(tenant)) {
+                let text = format!(
+                    "namespace {tenant} is not allowed by access.allowedNamespaces in the \
+                     RelayCluster"
+                );
+                self.problems
+                    .push(location.problem_at_field("metadata.namespace", text));
+            }
+            if self.cluster.is_some_and(|(_, spec)| spec.events.days == 0) {
+                let text = "this webhook will receive no events because message history is \
+                     disabled; set events.days in the RelayCluster";
+                self.compiled
+                    .warnings
+                    .push(location.problem_at_field("", text));
             }
             let count = counts.entry(tenant).or_default();
             let earlier = *count;
@@ -808,41 +789,6 @@ impl<'a> ResourceCompiler<'a> {
                 secret_name: spec.secret_name.clone(),
                 secrets: None,
             });
-        }
-    }
-
-    /// Validates the RelayDomain fields that reference other domains: return paths and smart hosts'
-    /// sender addresses.
-    fn check_referenced_domains(&mut self, documents: &[parse::ParsedResource]) {
-        let domains = documents
-            .iter()
-            .filter_map(|document| match &document.resource {
-                ResourceSpec::RelayDomain(spec) => Some((document, spec)),
-                _ => None,
-            });
-        let holders: HashMap<String, &str> = domains
-            .clone()
-            .filter_map(|(document, spec)| {
-                Some((
-                    parse_domain_or_wildcard(&spec.domain).ok()?,
-                    document.tenant.as_str(),
-                ))
-            })
-            .collect();
-        for (document, spec) in domains {
-            let is_foreign = |declared: &str| Some(*holders.get(declared)? != document.tenant);
-            if let Some((field, text)) = find_other_tenants_sender(spec, is_foreign) {
-                self.problems
-                    .push(document.location.problem_at_field(field, text));
-            }
-            let holds = |declared: &str| is_foreign(declared) == Some(false);
-            if let Err(error) = return_path::check_return_path_ownership(spec, holds) {
-                self.problems.push(
-                    document
-                        .location
-                        .problem_at_field(return_path::RETURN_PATH_FIELD, error.to_string()),
-                );
-            }
         }
     }
 
@@ -865,6 +811,32 @@ impl<'a> ResourceCompiler<'a> {
             }
         }
     }
+}
+
+fn declared_domains(
+    documents: &[parse::ParsedResource],
+) -> impl Iterator<Item = (&parse::ParsedResource, &RelayDomainSpec)> {
+    documents
+        .iter()
+        .filter_map(|document| match &document.resource {
+            ResourceSpec::RelayDomain(spec) => Some((document, spec)),
+            _ => None,
+        })
+}
+
+/// Returns the one label that every namespace has on Kubernetes.
+fn namespace_labels(namespace: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([(NAMESPACE_NAME_LABEL.to_owned(), namespace.to_owned())])
+}
+
+/// Names the resource `namespace/name` of a kind, with its file and line.
+fn locate(documents: &[parse::ParsedResource], kind: &str, name: &str) -> String {
+    let resource = format!("{kind} {name}");
+    (documents.iter().map(|document| &document.location))
+        .find(|location| location.resource.as_ref() == Some(&resource))
+        .map_or(resource.clone(), |location| {
+            format!("{resource} in {}", location.file_and_line())
+        })
 }
 
 /// Parses a pool's hostname. Errors are ignored here, since pool validation reports them.

@@ -1,4 +1,4 @@
-//! Decides which RelayDomains' claims to domains are accepted.
+//! Decides which RelayDomains' claims to domains are accepted, on Kubernetes and in a directory.
 //!
 //! Without this, a tenant that declares `gmail.com` inbound would receive every other tenant's mail
 //! to it. A claim is accepted if its namespace is allowed, ownership is proven where required, no
@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use message::Mailbox;
 
 use crate::document::sha256;
+use crate::encode::{FieldError, ResourceSource};
 use crate::kind::relay_domain::encode_rewriting::written_sender_domains;
 use crate::kind::{Access, DomainOwnership, NamespacesFrom, RelayDomainSpec};
 use crate::return_path;
@@ -41,7 +42,7 @@ pub struct DomainClaim<'a> {
     pub namespace: &'a str,
     /// The RelayDomain's name.
     pub name: &'a str,
-    /// `metadata.creationTimestamp`, seconds since 1970.
+    /// `metadata.creationTimestamp`, seconds since 1970. In a directory, the resource's position.
     pub created: i64,
     /// Labels of the RelayDomain's namespace.
     pub labels: &'a BTreeMap<String, String>,
@@ -84,6 +85,8 @@ pub enum DomainClaimRejection {
         /// Index of the rejected network in `spec.outbound.networks`.
         position: usize,
     },
+    /// A field names a sender or a return path in a domain that is not the namespace's.
+    ForeignDomain(FieldError),
     /// The domain name or a related field is invalid.
     Invalid {
         /// What is wrong.
@@ -100,7 +103,9 @@ impl DomainClaimRejection {
             DomainClaimRejection::OwnershipNotVerified { .. } => "OwnershipNotVerified",
             DomainClaimRejection::DomainConflict { .. } => "DomainConflict",
             DomainClaimRejection::NetworkNotAllowed { .. } => "NetworkNotAllowed",
-            DomainClaimRejection::Invalid { .. } => "Invalid",
+            DomainClaimRejection::ForeignDomain(_) | DomainClaimRejection::Invalid { .. } => {
+                "Invalid"
+            }
         }
     }
 
@@ -109,7 +114,9 @@ impl DomainClaimRejection {
     pub fn reserves_domain(&self) -> bool {
         matches!(
             self,
-            DomainClaimRejection::NetworkNotAllowed { .. } | DomainClaimRejection::Invalid { .. }
+            DomainClaimRejection::NetworkNotAllowed { .. }
+                | DomainClaimRejection::ForeignDomain(_)
+                | DomainClaimRejection::Invalid { .. }
         )
     }
 
@@ -121,6 +128,7 @@ impl DomainClaimRejection {
             | DomainClaimRejection::DomainConflict { .. }
             | DomainClaimRejection::EveryDomain { .. }
             | DomainClaimRejection::Invalid { .. } => "spec.domain".into(),
+            DomainClaimRejection::ForeignDomain(error) => error.field.clone(),
             DomainClaimRejection::NetworkNotAllowed { position, .. } => {
                 format!("spec.outbound.networks[{position}]")
             }
@@ -161,6 +169,7 @@ impl std::fmt::Display for DomainClaimRejection {
                 f,
                 "network `{network}` is not within the RelayCluster's access.networks; add it there, or ask the cluster administrator"
             ),
+            DomainClaimRejection::ForeignDomain(error) => write!(f, "{error}"),
             DomainClaimRejection::Invalid { text } => f.write_str(text),
         }
     }
@@ -196,96 +205,153 @@ pub fn is_namespace_allowed(
         }
 }
 
-/// Evaluates all domain claims of a cluster and returns the results in input order. The outcome
-/// does not depend on that order.
+/// Evaluates all domain claims of a cluster on Kubernetes and returns the results in input order.
+/// The outcome does not depend on that order.
 pub fn resolve_domain_claims(
     cluster: Cluster<'_>,
     claims: &[DomainClaim<'_>],
 ) -> Vec<Result<(), DomainClaimRejection>> {
-    let proof_required = cluster.access.effective_domain_ownership() == DomainOwnership::DNS;
-    let eligible: Vec<Result<String, DomainClaimRejection>> = claims
-        .iter()
-        .map(|claim| check_claim_eligibility(cluster, claim, proof_required))
-        .collect();
-    let age = |n: usize| (claims[n].created, claims[n].namespace, claims[n].name);
-    let mut holders: HashMap<&str, usize> = HashMap::new();
-    let mut overruled: HashMap<usize, usize> = HashMap::new();
-    // Process wildcards after their parent domains.
-    for wildcards in [false, true] {
-        for (n, domain) in eligible.iter().enumerate() {
-            let Some(domain) = domain.as_deref().ok() else {
-                continue;
+    let rules = AdmissionRules {
+        source: ResourceSource::Kubernetes,
+        cluster: Some(cluster),
+        limits_own_networks: true,
+    };
+    (rules.domain_rejections(claims).into_iter())
+        .map(|rejections| rejections.into_iter().next().map_or(Ok(()), Err))
+        .collect()
+}
+
+/// The rules by which domains are admitted.
+#[derive(Clone, Copy)]
+pub(crate) struct AdmissionRules<'a> {
+    /// Tenants on Kubernetes act on their own, so a newer claim never harms an older one. A
+    /// directory has one author, and its resources have no age.
+    pub source: ResourceSource,
+    /// A directory without a RelayCluster restricts no namespace and no network.
+    pub cluster: Option<Cluster<'a>>,
+    /// `access.networks` also applies to the cluster's own namespace. In a directory, it does only
+    /// if the field is written.
+    pub limits_own_networks: bool,
+}
+
+impl AdmissionRules<'_> {
+    /// Returns true if the namespace, which has these labels, may declare resources.
+    pub fn admits_namespace(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.cluster
+            .is_none_or(|cluster| is_namespace_allowed(cluster, namespace, labels))
+    }
+
+    /// Returns all reasons to reject each claim, in input order.
+    pub fn domain_rejections(&self, claims: &[DomainClaim<'_>]) -> Vec<Vec<DomainClaimRejection>> {
+        let eligible = Vec::from_iter(claims.iter().map(|claim| self.eligible_domain(claim)));
+        let has_ages = self.source == ResourceSource::Kubernetes;
+        let age = |n: usize| (claims[n].created, claims[n].namespace, claims[n].name);
+        let is_rival = |other: usize, n: usize| claims[other].namespace != claims[n].namespace;
+        let mut holders: HashMap<&str, usize> = HashMap::new();
+        let mut overruled: HashMap<usize, usize> = HashMap::new();
+        // Process wildcards after their parent domains.
+        for wildcards in [false, true] {
+            for (n, domain) in eligible.iter().enumerate() {
+                let Some(domain) = domain.as_deref().ok() else {
+                    continue;
+                };
+                if domain.starts_with("*.") != wildcards {
+                    continue;
+                }
+                // A wildcard belongs to its parent domain's holder, unless another namespace claimed
+                // it first.
+                if wildcards
+                    && has_ages
+                    && let Some(&other) = holders.get(strip_wildcard_prefix(domain))
+                    && is_rival(other, n)
+                    && age(other) < age(n)
+                {
+                    overruled.insert(n, other);
+                    continue;
+                }
+                let holder = holders.entry(domain).or_insert(n);
+                if age(n) < age(*holder) {
+                    *holder = n;
+                }
+            }
+        }
+        let allowed_networks: Vec<IpNet> = (self.cluster.iter())
+            .flat_map(|cluster| &cluster.access.networks)
+            .filter_map(|text| parse_trusted_network(text).ok())
+            .collect();
+        let rejections = |(n, domain): (usize, &Result<String, DomainClaimRejection>)| {
+            let (claim, mut found) = (&claims[n], Vec::new());
+            let domain = match domain {
+                Ok(domain) => domain,
+                Err(rejection) => return vec![rejection.clone()],
             };
-            if domain.starts_with("*.") != wildcards {
-                continue;
+            let holder = overruled.get(&n).or_else(|| holders.get(domain.as_str()));
+            if let Some(&holder) = holder.filter(|&&holder| holder != n) {
+                return vec![DomainClaimRejection::DomainConflict {
+                    domain: domain.clone(),
+                    holder: format!("{}/{}", claims[holder].namespace, claims[holder].name),
+                }];
             }
-            // A wildcard belongs to its parent domain's holder, unless another namespace claimed it
-            // first.
-            let above = holders
-                .get(strip_wildcard_prefix(domain))
-                .copied()
-                .filter(|&other| {
-                    wildcards
-                        && claims[other].namespace != claims[n].namespace
-                        && age(other) < age(n)
-                });
-            if let Some(other) = above {
-                overruled.insert(n, other);
-                continue;
+            if let Some(cluster) = self.cluster
+                && (self.limits_own_networks || claim.namespace != cluster.namespace)
+            {
+                found.extend(disallowed_networks(claim.spec, &allowed_networks));
             }
-            let holder = holders.entry(domain).or_insert(n);
-            if age(n) < age(*holder) {
-                *holder = n;
+            // A newer claim to a sender's domain does not count, or any tenant could get this
+            // RelayDomain rejected by adding one. Delivery nodes check against all claims.
+            let is_foreign = |declared: &str| {
+                let holder = *holders.get(declared)?;
+                Some(is_rival(holder, n) && (!has_ages || age(holder) < age(n)))
+            };
+            let holds = |declared: &str| holders.get(declared).is_some_and(|&it| !is_rival(it, n));
+            let sender = find_other_tenants_sender(claim.spec, is_foreign);
+            let path = return_path::check_return_path_ownership(claim.spec, holds)
+                .err()
+                .map(|error| (return_path::RETURN_PATH_FIELD.into(), error.to_string()));
+            for (field, text) in sender.into_iter().chain(path) {
+                found.push(DomainClaimRejection::ForeignDomain(FieldError {
+                    field,
+                    text,
+                }));
             }
+            found
+        };
+        eligible.iter().enumerate().map(rejections).collect()
+    }
+
+    /// Returns the claim's domain if the claim is eligible to compete for it.
+    fn eligible_domain(&self, claim: &DomainClaim<'_>) -> Result<String, DomainClaimRejection> {
+        if !self.admits_namespace(claim.namespace, claim.labels) {
+            let namespace = claim.namespace.into();
+            return Err(DomainClaimRejection::NamespaceNotAllowed { namespace });
+        }
+        let domain = parse_domain_or_wildcard(&claim.spec.domain).map_err(|error| {
+            DomainClaimRejection::Invalid {
+                text: error.to_string(),
+            }
+        })?;
+        let Some(cluster) = self.cluster else {
+            return Ok(domain);
+        };
+        let every = domain == MATCH_ALL_WILDCARD;
+        if every && claim.namespace != cluster.namespace {
+            let namespace = claim.namespace.into();
+            return Err(DomainClaimRejection::EveryDomain { namespace });
+        }
+        // `*` has no owner, and only the cluster's administrator can declare it.
+        let proof_required = cluster.access.effective_domain_ownership() == DomainOwnership::DNS;
+        if proof_required && !claim.ownership_verified && !every {
+            Err(DomainClaimRejection::OwnershipNotVerified { domain })
+        } else {
+            Ok(domain)
         }
     }
-    let allowed_networks: Vec<IpNet> = cluster
-        .access
-        .networks
-        .iter()
-        .filter_map(|text| parse_trusted_network(text).ok())
-        .collect();
-    let answer = |(n, domain): (usize, &Result<String, DomainClaimRejection>)| {
-        let domain = domain.as_ref().map_err(Clone::clone)?;
-        match overruled.get(&n).or_else(|| holders.get(domain.as_str())) {
-            Some(&holder) if holder != n => Err(DomainClaimRejection::DomainConflict {
-                domain: domain.clone(),
-                holder: format!("{}/{}", claims[holder].namespace, claims[holder].name),
-            }),
-            _ => disallowed_networks(claims[n].spec, &allowed_networks)
-                .into_iter()
-                .next()
-                .map_or(Ok(()), Err),
-        }?;
-        // Reject a smart host sender only if another tenant's claim to its domain is older.
-        // Otherwise any tenant could get this RelayDomain rejected by adding a claim. Delivery
-        // nodes check against all claims.
-        let is_foreign = |declared: &str| {
-            let holder = *holders.get(declared)?;
-            Some(claims[holder].namespace != claims[n].namespace && age(holder) < age(n))
-        };
-        if let Some((field, text)) = find_other_tenants_sender(claims[n].spec, is_foreign) {
-            let text = format!("{field}: {text}");
-            return Err(DomainClaimRejection::Invalid { text });
-        }
-        let holds = |declared: &str| {
-            holders
-                .get(declared)
-                .is_some_and(|&holder| claims[holder].namespace == claims[n].namespace)
-        };
-        return_path::check_return_path_ownership(claims[n].spec, holds).map_err(|text| {
-            DomainClaimRejection::Invalid {
-                text: format!("{}: {text}", return_path::RETURN_PATH_FIELD),
-            }
-        })
-    };
-    eligible.iter().enumerate().map(answer).collect()
 }
 
 /// Returns the field and error for a smart host, sender map or header rule that writes a sender in
 /// another tenant's domain. `is_foreign` tells whether a declared domain is another tenant's, or
 /// returns `None` if it is undeclared.
-pub(crate) fn find_other_tenants_sender(
+fn find_other_tenants_sender(
     spec: &RelayDomainSpec,
     is_foreign: impl Fn(&str) -> Option<bool>,
 ) -> Option<(String, String)> {
@@ -316,37 +382,9 @@ pub(crate) fn find_other_tenants_sender(
     })
 }
 
-/// Returns the claim's domain if the claim is eligible to compete for it.
-fn check_claim_eligibility(
-    cluster: Cluster<'_>,
-    claim: &DomainClaim<'_>,
-    proof_required: bool,
-) -> Result<String, DomainClaimRejection> {
-    if !is_namespace_allowed(cluster, claim.namespace, claim.labels) {
-        let namespace = claim.namespace.into();
-        return Err(DomainClaimRejection::NamespaceNotAllowed { namespace });
-    }
-    let domain = parse_domain_or_wildcard(&claim.spec.domain).map_err(|error| {
-        DomainClaimRejection::Invalid {
-            text: error.to_string(),
-        }
-    })?;
-    let every = domain == MATCH_ALL_WILDCARD;
-    if every && claim.namespace != cluster.namespace {
-        let namespace = claim.namespace.into();
-        return Err(DomainClaimRejection::EveryDomain { namespace });
-    }
-    // `*` has no owner, and only the cluster's administrator can declare it.
-    if proof_required && !claim.ownership_verified && !every {
-        Err(DomainClaimRejection::OwnershipNotVerified { domain })
-    } else {
-        Ok(domain)
-    }
-}
-
 /// Returns a rejection for each network outside `allowed_networks`. Invalid networks are reported
 /// during compilation.
-pub(crate) fn disallowed_networks(
+fn disallowed_networks(
     spec: &RelayDomainSpec,
     allowed_networks: &[IpNet],
 ) -> Vec<DomainClaimRejection> {

@@ -341,7 +341,11 @@ fn older_account_wins_username_and_squatting_is_rejected() {
         claim("bank", "f", 1, "x@shop.example"),
         claim("shop", "g", 10, "g@shop"),
     ];
-    let results = validate_accounts(&domains, &claims);
+    let results = validate_accounts(
+        &domains,
+        &claims,
+        resource::encode::ResourceSource::Kubernetes,
+    );
     let output = |n: usize| -> Vec<String> {
         let refusals = results[n].iter();
         refusals

@@ -233,3 +233,17 @@ proptest! {
         prop_assert_eq!(before, after);
     }
 }
+
+#[test]
+fn a_directory_may_give_a_wildcard_and_any_username_to_another_namespace() {
+    let domain = |name: &str| serde_json::json!({"domain": name, "outbound": {}});
+    let account = serde_json::json!({
+        "username": "app@else.example", "secretName": "app", "senders": ["de.shop.example"],
+    });
+    crate::logins::compile_resources(&[
+        ("RelayDomain", "a", domain("shop.example")),
+        ("RelayDomain", "b", domain("*.shop.example")),
+        ("SubmissionAccount", "b", account),
+    ])
+    .unwrap();
+}
