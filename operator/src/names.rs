@@ -101,12 +101,6 @@ pub const SEALING_KEYS_DIR: &str = "/etc/postroad/seal";
 pub const SMTP_TLS_DIR: &str = "/etc/postroad/tls";
 /// Mount path of the ConfigMap with the node's own EdgePool or DeliveryPool resource.
 pub const POOL_CONFIG_DIR: &str = "/etc/postroad/pool";
-/// File name of the mounted pool resource.
-pub const POOL_CONFIG_FILE: &str = "pool.yaml";
-/// Names of additional pool files. Each holds the same resource as [`POOL_CONFIG_FILE`] with
-/// progressively more fields that older versions do not know. A node reads the last one that it
-/// knows and ignores the others.
-pub const NEWER_POOL_FILES: [&str; 5] = [".pool", ".pool-2", ".pool-3", ".pool-4", ".pool-5"];
 /// A node's data directory.
 pub const DATA_DIR: &str = "/var/lib/postroad";
 /// Port for clients of queue nodes.

@@ -16,6 +16,10 @@ use super::quota::OverQuotaNamespaces;
 use super::retire::{self, RetiredDomains};
 use crate::error::Error;
 
+// Nodes must report the level that the newest fields need.
+const _: () =
+    assert!(rpc::client::CONFIG_FEATURE_LEVEL == resource::Release::CURRENT.feature_level());
+
 /// The name under which the operator writes config documents to the queue. It keeps them separate
 /// from the documents of `postroad apply`.
 const CONFIG_WRITER_NAME: &str = "operator";
@@ -357,6 +361,7 @@ mod tests {
             generation,
             audience: DocumentAudience::All,
             body: Bytes::from_static(body),
+            requirement: None,
         }
     }
 
@@ -410,8 +415,8 @@ mod tests {
         for (access, role, feature_level, waits) in [
             ("nextHopNetworks: []", "delivery", 0, true),
             ("maxTokenLifetimeSeconds: 3600", "edge", 0, true),
-            ("nextHopNetworks: []", "delivery", 1, false),
-            ("nextHopNetworks: []", "queue", 0, false),
+            ("nextHopNetworks: []", "delivery", 6, false),
+            ("nextHopNetworks: []", "queue", 0, true),
             ("sinkNetworks: [10.0.0.0/8]", "delivery", 0, false),
         ] {
             let node = ConfigNode {
@@ -459,9 +464,9 @@ mod tests {
             bundle,
         ];
         for (role, feature_level, written) in [
-            ("edge", 1, 1),
-            ("delivery", 1, 1),
-            ("queue", 1, 1),
+            ("edge", 0, 1),
+            ("delivery", 0, 1),
+            ("queue", 0, 1),
             ("delivery", rpc::client::CONFIG_FEATURE_LEVEL, 4),
         ] {
             let node = ConfigNode {
@@ -489,18 +494,25 @@ mod tests {
 
     #[test]
     fn an_account_with_api_keys_reports_older_nodes_but_does_not_wait() {
-        let body = resource::document::AccountBody {
-            api_keys: vec!["hash".into()],
-            suspended: true,
+        let key = sasl::api_key::ApiKey::generate(
+            sasl::api_key::AccountTag::new("a", "web"),
+            [1; sasl::api_key::RANDOM_BYTES],
+        );
+        let spec = serde_json::json!({"secretName": "web", "senders": ["a.test"]});
+        let secret = resource::encode::AccountSecret {
+            api_keys: vec![key.to_hash()],
             ..Default::default()
         };
-        let mut account = sample_document("web", 1, b"");
-        account.key.kind = DocumentKind::SubmissionAccount;
-        account.body = prost::Message::encode_to_vec(&body).into();
+        let account = resource::encode::encode_submission_account(
+            crate::config::compile::resource_id(Some("a"), Some("web"), None),
+            &serde_json::from_value(spec).unwrap(),
+            &secret,
+        )
+        .unwrap();
         let node = ConfigNode {
             role: "edge".into(),
             acknowledged: 1,
-            feature_level: 3,
+            feature_level: 0,
             ..ConfigNode::default()
         };
         let view = ConfigView {

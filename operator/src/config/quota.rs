@@ -62,6 +62,7 @@ pub mod tests {
     pub fn sample_documents(namespace: &str, count: usize, bytes: usize) -> Vec<Document> {
         let body = Bytes::from(vec![0; bytes]);
         let document = |n: usize| Document {
+            requirement: None,
             key: DocumentKey::new(DocumentKind::RelayDomain, namespace, &n.to_string()),
             generation: 1,
             audience: DocumentAudience::All,

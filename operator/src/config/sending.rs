@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::conditions::{ConditionsBuilder, Reason};
 use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::names::{NEWER_POOL_FILES, POOL_CONFIG_FILE, PoolIdentity, PoolRole};
+use crate::names::{PoolIdentity, PoolRole};
 
 const MAIL_SERVED: &str = "MailServed";
 const NOT_BLOCK_LISTED: &str = "NotBlockListed";
@@ -65,7 +65,7 @@ fn deleted_pools_in(
 ) -> Vec<Arc<DeliveryPool>> {
     let read_newest_file = |config_map: &ConfigMap| {
         let data = config_map.data.as_ref()?;
-        let mut names = NEWER_POOL_FILES.into_iter().rev().chain([POOL_CONFIG_FILE]);
+        let mut names = resource::POOL_FILES.into_iter().rev();
         serde_json::from_str::<DeliveryPool>(names.find_map(|name| data.get(name))?).ok()
     };
     // Nodes whose objects have an owner are deleted together with their pool.

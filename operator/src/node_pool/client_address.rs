@@ -314,7 +314,6 @@ fn address_source_env(spec: &PodSpec) -> Option<&str> {
 /// versions get the removed settings by other means.
 pub fn spec_for_nodes(spec: &EdgePoolSpec) -> EdgePoolSpec {
     EdgePoolSpec {
-        autoscaling: None,
         client_address: None,
         proxy_protocol: None,
         drain: None,

@@ -169,7 +169,7 @@ impl DeliveryNodeSettings<'_> {
             listeners: Vec::new(),
             read_access: false,
             deployment,
-            files: files::delivery_specs_by_version(&pool.spec)
+            files: files::delivery_specs_by_release(&pool.spec)
                 .map(file)
                 .into(),
         };

@@ -46,7 +46,6 @@ const FEDERATED_TOKEN_SECONDS: u32 = 3600;
 /// mail would bounce, so it waits instead.
 pub fn spec_for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
     let mut spec = spec.clone();
-    spec.autoscaling = None;
     spec.egress.ip_family = None;
     spec.egress.proxy = None;
     if let Some(host) = &mut spec.egress.smart_host

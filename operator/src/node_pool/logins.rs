@@ -68,10 +68,8 @@ impl UnsetAuthPolicy {
         }
     }
 
-    /// Returns the spec with the effective login settings, or `None` if it has no settings that
-    /// older versions lack.
-    pub fn with_login_fields(self, spec: &EdgePoolSpec) -> Option<EdgePoolSpec> {
-        let mut spec = spec.clone();
+    /// Returns the spec with the effective login settings.
+    pub fn with_login_fields(self, mut spec: EdgePoolSpec) -> EdgePoolSpec {
         for listener in &mut spec.listeners {
             let auth = self.effective_auth(listener);
             // Leave defaults unset, since every version that knows the field reads them the same
@@ -80,7 +78,7 @@ impl UnsetAuthPolicy {
                 listener.auth = Some(auth);
             }
         }
-        (without_login_fields(&spec) != spec).then_some(spec)
+        spec
     }
 
     /// Sets the pool's `LoginRequired` condition.
@@ -132,16 +130,6 @@ fn is_submission_listener(listener: &Listener) -> bool {
     }
 }
 
-/// Returns the spec without the login fields, on which older versions would fail to start.
-pub fn without_login_fields(spec: &EdgePoolSpec) -> EdgePoolSpec {
-    let mut spec = spec.clone();
-    for listener in &mut spec.listeners {
-        listener.auth = None;
-        listener.clear_text_login_networks.clear();
-    }
-    spec
-}
-
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
@@ -191,8 +179,7 @@ mod tests {
     }
 
     fn auth(pool: &EdgePool, missing: UnsetAuthPolicy) -> Option<AuthUse> {
-        let with_login_fields = missing.with_login_fields(&pool.spec)?;
-        Some(with_login_fields.listeners[1].auth())
+        missing.with_login_fields(pool.spec.clone()).listeners[1].auth
     }
 
     #[test]
@@ -256,14 +243,18 @@ mod tests {
         let pool = pool_with_submission_listener(
             json!({"auth": "Required", "clearTextLoginNetworks": ["10.0.0.0/8"]}),
         );
-        let file = json!(without_login_fields(&pool.spec)).to_string();
+        let file = json!(resource::edge_pool_for_release(
+            &pool.spec,
+            resource::Release::One
+        ))
+        .to_string();
         assert!(
             !file.contains("auth") && !file.contains("clearText"),
             "{file}"
         );
         let name = edge::pool_identity(&pool, "mail");
         let with_login_fields =
-            json!(UnsetAuthPolicy::Offer.with_login_fields(&pool.spec)).to_string();
+            json!(UnsetAuthPolicy::Offer.with_login_fields(pool.spec.clone())).to_string();
         assert!(
             with_login_fields.contains("clearTextLoginNetworks"),
             "{with_login_fields}"
@@ -274,7 +265,7 @@ mod tests {
             &[file.clone(), with_login_fields.clone(), with_login_fields],
         );
         let names: Vec<&String> = files["data"].as_object().expect("files").keys().collect();
-        assert_eq!(names, [".pool", "pool.yaml"]);
+        assert_eq!(names, [".pool-2", "pool.yaml"]);
         let files = build::pool_config_map(&name, &json!([]), &[&file; 3].map(String::clone));
         assert_eq!(files["data"].as_object().expect("files").len(), 1);
     }

@@ -242,7 +242,7 @@ async fn apply_edge_pool(
             .collect(),
         read_access: pool.spec.has_read_access(),
         deployment,
-        files: files::edge_specs_by_version(&pool.spec, clients.auth)
+        files: files::edge_specs_by_release(&pool.spec, clients.auth)
             .map(file)
             .into(),
     };
@@ -423,8 +423,8 @@ struct PoolObjects {
     /// The nodes' certificate needs read access.
     read_access: bool,
     deployment: Value,
-    /// The contents of the nodes' config files: the pool's resource serialized for each node
-    /// version, oldest first.
+    /// The contents of the nodes' config files: the pool's resource serialized for each
+    /// release, oldest first.
     files: Vec<String>,
 }
 

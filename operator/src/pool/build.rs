@@ -4,13 +4,11 @@ use std::net::{Ipv6Addr, TcpListener};
 use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::PodSpec;
+use resource::Release;
 use resource::{RelayCluster, Template};
 use serde_json::{Map, Value, json};
 
-use crate::names::{
-    self, ADMIN_PORT, NEWER_POOL_FILES, PKI_DIR, POOL_CONFIG_DIR, POOL_CONFIG_FILE, PoolIdentity,
-    RUN_AS_USER,
-};
+use crate::names::{self, ADMIN_PORT, PKI_DIR, POOL_CONFIG_DIR, PoolIdentity, RUN_AS_USER};
 use crate::ssa;
 use crate::template;
 
@@ -140,12 +138,12 @@ pub fn serialize_pool_resource(kind: &str, namespace: &str, name: &str, spec: &V
 }
 
 /// Builds the ConfigMap with the pool's resource, which nodes read as a file. `files` has one entry
-/// per node version, oldest first. An entry equal to its predecessor is omitted.
+/// per release, oldest first. An entry equal to its predecessor is omitted.
 pub fn pool_config_map(name: &PoolIdentity, owners: &Value, files: &[String]) -> Value {
-    let mut data = json!({POOL_CONFIG_FILE: files[0]});
-    for (file, pair) in NEWER_POOL_FILES.into_iter().zip(files.windows(2)) {
+    let mut data = json!({Release::One.pool_file(): files[0]});
+    for (release, pair) in Release::ALL[1..].iter().zip(files.windows(2)) {
         if pair[0] != pair[1] {
-            data[file] = json!(pair[1]);
+            data[release.pool_file()] = json!(pair[1]);
         }
     }
     json!({

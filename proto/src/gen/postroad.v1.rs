@@ -2533,10 +2533,7 @@ pub struct AckConfigRequest {
     /// If set, the node reads its configuration from this directory instead of the control group.
     #[prost(string, tag = "5")]
     pub files: ::prost::alloc::string::String,
-    /// The node's `CONFIG_FEATURE_LEVEL`. Level 1 adds domain suppression and access limits, level 2
-    /// CA bundles and smart host settings, level 3 `delivery.catch`, level 4 HTTP listeners and API
-    /// keys, level 5 rewriting, level 6 DeliveryPools that send only selected mail, and level 7
-    /// `pacing.sendAheadExceptions`. Older releases send 0.
+    /// The node's `CONFIG_FEATURE_LEVEL`. Releases 1 and 2 send 0, and release 3 sends 6.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
     /// With `files`, the namespaces of the RelayDomains in that directory.

@@ -15,6 +15,7 @@ use crate::edge_settings::EdgeSettings;
 use crate::encode::{self, FieldErrors, ResourceId};
 use crate::hostname::parse_hostname;
 use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
+use crate::release::{FeatureLevelRequirement, pool_document_json};
 
 /// Encodes a pool's spec as a config document. The spec contains only the names of Secrets, so
 /// administrators may read the document back.
@@ -23,16 +24,12 @@ pub(crate) fn encode_pool_document(
     resource_id: ResourceId<'_>,
     spec: &impl Serialize,
 ) -> Document {
-    let mut spec = serde_json::json!(spec);
-    // Only the operator reads this field, and older nodes would reject it.
-    if let Some(fields) = spec.as_object_mut() {
-        fields.retain(|name, _| name != "autoscaling");
-    }
     Document {
         key: DocumentKey::new(kind, resource_id.namespace, resource_id.name),
         generation: resource_id.generation,
         audience: DocumentAudience::All,
-        body: spec.to_string().into(),
+        body: pool_document_json(kind, spec).to_string().into(),
+        requirement: FeatureLevelRequirement::for_spec(kind, spec),
     }
 }
 

@@ -10,6 +10,9 @@ use std::str::FromStr;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 
+use crate::encode::ResourceId;
+use crate::release::FeatureLevelRequirement;
+
 mod bodies;
 mod pacing;
 mod reputation;
@@ -70,9 +73,9 @@ pub enum DocumentKind {
     CaBundle,
 }
 
-impl fmt::Display for DocumentKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+impl DocumentKind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
             DocumentKind::RelayCluster => "RelayCluster",
             DocumentKind::RelayDomain => "RelayDomain",
             DocumentKind::DkimKey => "DkimKey",
@@ -85,7 +88,13 @@ impl fmt::Display for DocumentKind {
             DocumentKind::SinkSecret => "SinkSecret",
             DocumentKind::CaBundle => "CaBundle",
             DocumentKind::AddressTable => "AddressTable",
-        })
+        }
+    }
+}
+
+impl fmt::Display for DocumentKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
     }
 }
 
@@ -169,6 +178,9 @@ pub struct Document {
     pub audience: DocumentAudience,
     /// The encoded body, whose format depends on the key's kind.
     pub body: Bytes,
+    /// What the resource needs of the nodes ([`FeatureLevelRequirement::for_document`]). It is not
+    /// stored.
+    pub requirement: Option<FeatureLevelRequirement>,
 }
 
 impl Document {
@@ -183,6 +195,22 @@ impl Document {
             generation,
             audience,
             body: body.encode_to_vec().into(),
+            requirement: None,
+        }
+    }
+
+    /// Builds the document of a resource that has this spec.
+    pub(crate) fn for_resource(
+        kind: DocumentKind,
+        id: ResourceId<'_>,
+        audience: DocumentAudience,
+        spec: &impl serde::Serialize,
+        body: &impl prost::Message,
+    ) -> Document {
+        let key = DocumentKey::new(kind, id.namespace, id.name);
+        Document {
+            requirement: FeatureLevelRequirement::for_spec(kind, spec),
+            ..Document::encode(key, id.generation, audience, body)
         }
     }
 

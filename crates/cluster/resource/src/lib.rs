@@ -13,6 +13,7 @@
 //! | Types and defaults | `kind/`; with feature `kube`, `kind/rules` (CEL) and `schema` (CRDs) |
 //! | YAML to types | `text`, `node`, `lenient`, `hint`, `names`, `parse` |
 //! | One resource to a document | `validate`, `encode`, `kind/*/encode`, `document`, `seal` |
+//! | What older nodes get | `release` |
 //! | Checks across resources | `compile`, `ownership`, `account_claims` |
 //! | Documents to a catalog | `decode`, `*_settings`, `account`, `document_store`, `catalog`, `route` |
 //!
@@ -59,10 +60,10 @@ mod pool_summary;
 mod provider;
 mod recipient_restrictions;
 mod recipients;
+mod release;
 mod reply_rule;
 mod reply_text;
 pub mod reputation;
-mod requirement;
 mod retired;
 mod return_path;
 mod rewriting;
@@ -108,10 +109,7 @@ pub use compile::{
 pub use decode::MalformedDocumentBody;
 pub use delivery_pools::DeclaredDeliveryPool;
 pub use delivery_settings::DeliverySettings;
-pub use document::{
-    Document, DocumentAudience, DocumentKey, DocumentKeyError, DocumentKind,
-    FeatureLevelRequirement,
-};
+pub use document::{Document, DocumentAudience, DocumentKey, DocumentKeyError, DocumentKind};
 pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
 pub use domain_settings::{DomainSettings, InboundDomainSettings, OutboundDomainSettings};
 pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains, FALLBACK_SENDER_FIELD};
@@ -147,8 +145,8 @@ pub use recipient_restrictions::{
     CAUGHT_TENANT_PREFIX, RecipientDisposition, RecipientRestrictions,
 };
 pub use recipients::RecipientValidation;
-pub use requirement::{
-    edge_pool_for_older_nodes, pool_for_older_nodes, pool_without_sending_settings,
+pub use release::{
+    FeatureLevelRequirement, POOL_FILES, Release, delivery_pool_for_release, edge_pool_for_release,
 };
 pub use retired::{
     RETIREMENT_GRACE_MS, RetireDomainError, RetiredDomain, domain_of_key, retire_domain_document,

@@ -12,6 +12,7 @@ use crate::document::{ClusterBody, Document};
 use crate::encode::{FieldError, FieldErrorCollector};
 use crate::kind::DeliveryPoolSpec;
 use crate::kind::delivery_pool::serves::{SERVED_CLASSES_MAX, SERVED_TENANTS_MAX};
+use crate::release::Release;
 use crate::validate::parse_dns_label;
 
 /// Mail class of incoming bounces and complaints. It separates them from the tenant's own mail in
@@ -240,6 +241,8 @@ impl PoolAssignments {
             delivery_pools: self.0.to_vec(),
             ..ClusterBody::default()
         };
+        let setting = "a DeliveryPool's serves, overflowPool or sources";
+        document.require(setting, Release::Three);
         document.merge_cluster_body(&pools)
     }
 }

@@ -95,7 +95,6 @@ pub fn retire_domain_document(
         inbound: None,
         outbound: None,
         retired: Some(retired),
-        requirement: None,
         aliases: None,
         alias_table: None,
         sender_table: None,

@@ -215,8 +215,8 @@ mod tests {
         let unsubscribe = serde_json::json!({"url": "https://s.example", "classes": ["news"]});
         let outbound = serde_json::json!({"hideClient": true, "unsubscribe": unsubscribe});
         let spec = serde_json::json!({"domain": "shop.example", "outbound": outbound});
-        let spec = serde_json::from_value(spec).unwrap();
-        let needed = crate::FeatureLevelRequirement::for_domain(&spec).unwrap();
+        let kind = crate::DocumentKind::RelayDomain;
+        let needed = crate::FeatureLevelRequirement::for_spec(kind, &spec).unwrap();
         assert_eq!(needed.feature_level, 6);
     }
 }

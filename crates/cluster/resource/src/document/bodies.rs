@@ -128,11 +128,7 @@ pub struct DomainBody {
     /// either.
     #[prost(message, optional, tag = "5")]
     pub retired: Option<RemovedDomainBody>,
-    /// The feature level (a number that rises with Postroad versions) that nodes need in order to
-    /// serve this domain. It cannot be derived from the other fields, where preset values look like
-    /// explicit ones.
-    #[prost(message, optional, tag = "6")]
-    pub requirement: Option<FeatureLevelRequirement>,
+    // Tag 6 is taken: release 3 writes it, and no release reads it from a stored document.
     /// Present if the domain has alias entries or files.
     #[prost(message, optional, tag = "7")]
     pub alias_table: Option<AddressTableBody>,
@@ -142,18 +138,6 @@ pub struct DomainBody {
     /// Present if the domain has aliases or a catch-all.
     #[prost(message, optional, tag = "10")]
     pub aliases: Option<AliasesBody>,
-}
-
-/// A resource field that older nodes would ignore, and the feature level that a node needs to
-/// support it.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct FeatureLevelRequirement {
-    /// The field's path in the resource.
-    #[prost(string, tag = "1")]
-    pub field: String,
-    /// The first feature level that supports the field.
-    #[prost(uint32, tag = "2")]
-    pub feature_level: u32,
 }
 
 /// Routing and signing settings of a removed domain, kept for queued mail. No new mail is accepted

@@ -108,19 +108,19 @@ fn subjects_are_recorded_only_for_the_domain_and_tenant_that_opt_in() {
 }
 
 #[test]
-fn each_new_setting_needs_feature_level_4() {
+fn each_http_setting_needs_release_3() {
     let hash = key_of("shop").to_hash().to_string();
     let domain = |record| json!({"domain": "a.example", "outbound": {"recordSubject": record}});
     let sink = |event| json!({"url": "https://a.example/", "secretName": "s", "events": [event]});
     for (kind, spec, level) in [
-        ("EdgePool", pool_with(json!({})), Some(4)),
-        ("EdgePool", json!({"http": {"readAccess": true}}), Some(4)),
+        ("EdgePool", pool_with(json!({})), Some(6)),
+        ("EdgePool", json!({"http": {"readAccess": true}}), Some(6)),
         ("EdgePool", json!({}), None),
-        ("SubmissionAccount", account_with(&[&hash]), Some(4)),
+        ("SubmissionAccount", account_with(&[&hash]), Some(6)),
         ("SubmissionAccount", account_with(&[]), None),
-        ("RelayDomain", domain(true), Some(4)),
+        ("RelayDomain", domain(true), Some(6)),
         ("RelayDomain", domain(false), None),
-        ("EventSink", sink("unsubscribed"), Some(4)),
+        ("EventSink", sink("unsubscribed"), Some(6)),
         ("EventSink", sink("bounced"), None),
     ] {
         let compiled = compile(kind, &spec).unwrap();

@@ -306,7 +306,10 @@ fn absent_fields_are_not_serialized() {
     let written = json!({"egress": {"smartHost": host}, "poolLimits": {"connections": 9}});
     let pool: DeliveryPoolSpec = serde_json::from_value(written).unwrap();
     assert_eq!(json!(pool)["poolLimits"], json!({"connections": 9}));
-    let older = json!(pool.without_pool_limits());
+    let older = json!(resource::delivery_pool_for_release(
+        &pool,
+        resource::Release::One
+    ));
     assert_eq!(older.get("poolLimits"), None);
     assert_eq!(older["egress"]["smartHost"]["limits"], host["limits"]);
 }

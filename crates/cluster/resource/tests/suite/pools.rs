@@ -2,7 +2,7 @@
 
 use resource::{
     Catalog, CompiledResources, ConfigDocumentStore, FeatureLevelRequirement,
-    InvalidResourcesError, encode, pool_for_older_nodes,
+    InvalidResourcesError, Release, delivery_pool_for_release, encode,
 };
 use serde_json::{Value, json};
 
@@ -160,7 +160,7 @@ fn older_nodes_send_nothing_for_a_pool_with_serves() {
     let spec = serde_json::from_value(json!({"serves": {"classes": ["bulk"]}})).unwrap();
     let needs = FeatureLevelRequirement::for_pool(&spec).unwrap();
     assert_eq!((&*needs.field, needs.feature_level), ("serves", 6));
-    let older = pool_for_older_nodes(&spec);
+    let older = delivery_pool_for_release(&spec, Release::Two);
     let (_, hosts) = encode::validate_delivery_pool("mail", &older).unwrap();
     assert_eq!(older.serves, None);
     assert!(hosts[0].target.host.to_string().ends_with(".invalid"));

@@ -2,7 +2,9 @@
 
 use prost::Message;
 use resource::document::ClusterBody;
-use resource::{DeliveryPoolSpec, FeatureLevelRequirement, encode, pool_for_older_nodes};
+use resource::{
+    DeliveryPoolSpec, FeatureLevelRequirement, Release, delivery_pool_for_release, encode,
+};
 use serde_json::{Value, json};
 
 use crate::logins::{
@@ -17,7 +19,7 @@ fn feature_level_requirement(kind: &str, spec: Value) -> Option<FeatureLevelRequ
 }
 
 #[test]
-fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
+fn next_hop_settings_need_release_3_and_are_left_out_of_older_pool_files() {
     let target = json!({"host": "a.test", "tls": "Required", "caSecretName": "ca"});
     let domain = |side: &str, spec: Value| json!({"domain": "a.example", side: spec});
     let mut cases = vec![
@@ -71,9 +73,12 @@ fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
         let needs =
             feature_level_requirement(kind, spec.clone()).unwrap_or_else(|| panic!("{spec}"));
         assert!(needs.field.ends_with(field), "{needs:?}");
-        assert_eq!(needs.feature_level, 2);
+        assert_eq!(needs.feature_level, 6);
         if kind == "DeliveryPool" {
-            let older = json!(pool_for_older_nodes(&serde_json::from_value(spec).unwrap()));
+            let older = json!(delivery_pool_for_release(
+                &serde_json::from_value(spec).unwrap(),
+                Release::Two
+            ));
             assert!(!older.to_string().contains(field), "{older}");
         }
     }
@@ -94,7 +99,7 @@ fn presets_and_defaults_need_no_newer_nodes() {
         None
     );
     let spec: DeliveryPoolSpec = serde_json::from_value(pool_with_smart_host(host)).unwrap();
-    assert_eq!(pool_for_older_nodes(&spec), spec);
+    assert_eq!(delivery_pool_for_release(&spec, Release::Two), spec);
     assert!(!json!(spec).to_string().contains("credential"));
 }
 
@@ -107,17 +112,18 @@ fn older_nodes_wait_instead_of_logging_in_with_the_wrong_credential() {
         let spec =
             serde_json::from_value(pool_with_smart_host(smart_host_with_auth(auth))).unwrap();
         let (_, hosts) =
-            encode::validate_delivery_pool("mail", &pool_for_older_nodes(&spec)).unwrap();
+            encode::validate_delivery_pool("mail", &delivery_pool_for_release(&spec, Release::Two))
+                .unwrap();
         let login = hosts[0].login.as_ref().unwrap();
         assert_eq!(&*login.credential, "mail/needs_a_newer_node");
     }
 }
 
 #[test]
-fn catch_needs_level_3_and_blocks_delivery_on_older_nodes() {
+fn catch_needs_release_3_and_blocks_delivery_on_older_nodes() {
     let mut spec = json!({"delivery": {"catch": {"host": "inbox.test"}}});
     let needs = feature_level_requirement("RelayCluster", spec.clone()).unwrap();
-    assert_eq!((&*needs.field, needs.feature_level), ("delivery.catch", 3));
+    assert_eq!((&*needs.field, needs.feature_level), ("delivery.catch", 6));
 
     let compiled = compile_resources(&[("RelayCluster", "shop", spec.clone())]).unwrap();
     let body = ClusterBody::decode(&*compiled.documents[0].body).unwrap();

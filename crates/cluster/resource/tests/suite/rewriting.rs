@@ -43,7 +43,7 @@ fn header_rule(rule: Value) -> HeaderRule {
 }
 
 #[test]
-fn each_rewriting_setting_needs_feature_level_5() {
+fn each_rewriting_setting_needs_release_3() {
     let alias = json!({"entries": [{"name": "root", "to": ["a@else.example"]}]});
     let outbound = |field: &str, value: Value| shop(json!({"outbound": {field: value}}));
     let inbound = |field: &str, value: Value| shop(json!({"inbound": {field: value}}));
@@ -81,11 +81,11 @@ fn each_rewriting_setting_needs_feature_level_5() {
             outbound("headers", json!([{"action": "Remove", "name": "X-A"}])),
         ),
     ] {
-        assert_eq!(needs("RelayDomain", &spec), Some((field.into(), 5)));
+        assert_eq!(needs("RelayDomain", &spec), Some((field.into(), 6)));
         assert_eq!(create("RelayDomain", spec), "", "{field}");
     }
     let account = json!({"secretName": "a", "senders": ["other.example"], "sendOnBehalf": true});
-    let expected = Some(("sendOnBehalf".into(), 5));
+    let expected = Some(("sendOnBehalf".into(), 6));
     assert_eq!(needs("SubmissionAccount", &account), expected);
     let unused = shop(json!({"inbound": {}, "aliases": {}, "outbound": {"hideClient": false}}));
     assert_eq!(needs("RelayDomain", &unused), None);

@@ -1,6 +1,6 @@
 //! Tests for a DeliveryPool's `egress.sources`.
 
-use resource::{DeliveryPoolSpec, FeatureLevelRequirement, pool_for_older_nodes};
+use resource::{DeliveryPoolSpec, FeatureLevelRequirement, Release, delivery_pool_for_release};
 use serde_json::{Value, json};
 
 use crate::definitions::create;
@@ -46,7 +46,7 @@ fn older_nodes_get_no_sources_and_no_route() {
     let spec: DeliveryPoolSpec = serde_json::from_value(pool_with_every_kind_of_source()).unwrap();
     let needs = FeatureLevelRequirement::for_pool(&spec).unwrap();
     assert_eq!((&*needs.field, needs.feature_level), ("egress.sources", 6));
-    let older = pool_for_older_nodes(&spec);
+    let older = delivery_pool_for_release(&spec, Release::Two);
     assert_eq!(json!(older)["egress"].get("sources"), None);
     assert!(older.egress.smart_host.unwrap().host.ends_with(".invalid"));
 }

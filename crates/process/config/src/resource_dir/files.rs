@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use keys::FileStamp;
+use resource::POOL_FILES;
 use terminal::input::{self, ReadError};
 
 use super::DirError;
@@ -31,11 +32,6 @@ const SECRETS_DIR_NAME: &str = "secrets";
 /// The API group prefix that every resource contains and unrelated files like `package.json` do
 /// not.
 const API_GROUP_PREFIX: &str = "postroad.dev/v";
-/// Name of the file in which the operator writes a node's pool resource.
-const POOL_FILE_NAME: &str = "pool.yaml";
-/// Variants of the pool file with fields that older versions reject, under names that those
-/// versions ignore. The operator writes them. The last one that exists is used.
-const NEWER_POOL_FILES: [&str; 5] = [".pool", ".pool-2", ".pool-3", ".pool-4", ".pool-5"];
 /// Top-level fields that a resource file may begin with, in lower case.
 const RESOURCE_TOP_LEVEL_FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
 /// Bytes of an unrecognized file searched for [`API_GROUP_PREFIX`], which appears at the start of a
@@ -117,8 +113,8 @@ pub(super) fn fingerprint(path: &Path) -> Result<FileStamps, DirError> {
         if !lowercase_extension(&file).is_some_and(|ending| is_resource_extension(&ending)) {
             continue;
         }
-        let mut newer = NEWER_POOL_FILES.iter().map(|name| path.join(name));
-        let file = if file_name_string(&file) == POOL_FILE_NAME {
+        let mut newer = POOL_FILES.iter().map(|name| path.join(name));
+        let file = if file_name_string(&file) == POOL_FILES[0] {
             newer.rfind(|newer| newer.exists()).unwrap_or(file)
         } else {
             file
@@ -155,7 +151,7 @@ fn list_dir_entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
 fn is_always_read(file: &Path) -> bool {
     let ending = file.extension();
     ending.is_some_and(|ending| ending == "yaml" || ending == "yml")
-        || NEWER_POOL_FILES.contains(&file_name_string(file).as_str())
+        || POOL_FILES.contains(&file_name_string(file).as_str())
 }
 
 /// Returns notes about ignored entries that look as if they were meant to be read.

@@ -308,6 +308,7 @@ fn newest_pool_file_variant_is_read() {
         (".pool", 2),
         (".pool-2", 3),
         (".pool-3", 4),
+        (resource::Release::CURRENT.pool_file(), 5),
     ] {
         let pool = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: a}}\nspec: {{greetingPauseSeconds: {pause}}}\n"

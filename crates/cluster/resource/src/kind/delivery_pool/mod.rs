@@ -154,15 +154,6 @@ impl DeliveryPoolSpec {
             .filter_map(|host| host.ca_secret_name.as_deref());
         of_hosts.chain(self.egress.ca_secret_name.as_deref())
     }
-
-    /// Returns a copy without `poolLimits`, for older nodes that reject the field.
-    #[must_use]
-    pub fn without_pool_limits(&self) -> DeliveryPoolSpec {
-        DeliveryPoolSpec {
-            pool_limits: SharedLimitsSpec::default(),
-            ..self.clone()
-        }
-    }
 }
 
 /// How mail is sent to next hops.

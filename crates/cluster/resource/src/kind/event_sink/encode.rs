@@ -2,7 +2,7 @@
 
 use events::EventKind;
 
-use crate::document::{Document, DocumentAudience, DocumentKey, DocumentKind, EventSinkBody};
+use crate::document::{Document, DocumentAudience, DocumentKind, EventSinkBody};
 use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::kind::EventSinkSpec;
 use crate::validate::{check_bounds, parse_dns_label, parse_host, parse_secret_name};
@@ -75,15 +75,11 @@ pub fn encode_event_sink(
         batch_seconds: spec.batch.seconds,
         suspended: spec.suspended,
     };
-    let key = DocumentKey::new(
+    check.finish_document(Some(Document::for_resource(
         DocumentKind::EventSink,
-        resource_id.namespace,
-        resource_id.name,
-    );
-    check.finish_document(Some(Document::encode(
-        key,
-        resource_id.generation,
+        resource_id,
         DocumentAudience::All,
+        spec,
         &body,
     )))
 }

@@ -5,8 +5,8 @@ use super::pacing::encode::encode_pacing;
 use super::reputation::encode_reputation;
 use crate::addresses::AddressPattern;
 use crate::document::{
-    ClusterBody, Document, DocumentAudience, DocumentKey, DocumentKind, EventRetentionBody,
-    NetworksBody, RetryScheduleBody, SuppressionBody,
+    ClusterBody, Document, DocumentAudience, DocumentKind, EventRetentionBody, NetworksBody,
+    RetryScheduleBody, SuppressionBody,
 };
 use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::hostname::parse_hostname;
@@ -185,15 +185,11 @@ pub fn encode_relay_cluster(
         max_token_lifetime_seconds,
         postmaster: None,
     };
-    let key = DocumentKey::new(
+    check.finish_document(Some(Document::for_resource(
         DocumentKind::RelayCluster,
-        resource_id.namespace,
-        resource_id.name,
-    );
-    check.finish_document(Some(Document::encode(
-        key,
-        resource_id.generation,
+        resource_id,
         DocumentAudience::All,
+        spec,
         &body,
     )))
 }

@@ -2,7 +2,7 @@
 
 use crate::document::{
     DkimSigningBody, Document, DocumentAudience, DocumentKey, DocumentKind, DomainBody,
-    FeatureLevelRequirement, HourlyLimitsBody, InboundBody, OutboundBody, RecipientCheckBody,
+    HourlyLimitsBody, InboundBody, OutboundBody, RecipientCheckBody,
 };
 use crate::encode::{FieldError, FieldErrorCollector, ResourceId, ResourceSource};
 use crate::header_rule::HEADER_NAME_BYTES_MAX;
@@ -159,14 +159,14 @@ pub fn encode_relay_domain(
             alias_table,
             sender_table,
             retired: None,
-            requirement: FeatureLevelRequirement::for_domain(spec),
         };
-        let key = DocumentKey::new(
+        Document::for_resource(
             DocumentKind::RelayDomain,
-            resource_id.namespace,
-            resource_id.name,
-        );
-        Document::encode(key, resource_id.generation, DocumentAudience::All, &body)
+            resource_id,
+            DocumentAudience::All,
+            spec,
+            &body,
+        )
     });
     check.finish_document(document)
 }

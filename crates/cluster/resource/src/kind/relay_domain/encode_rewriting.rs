@@ -51,7 +51,6 @@ pub(super) fn encode_sender_rules(
     domain: &str,
     outbound: &OutboundSpec,
 ) -> Option<SenderRulesBody> {
-    outbound.first_rewriting_field()?;
     if outbound.default_domain && domain.starts_with('*') {
         let text = "a wildcard cannot complete an address; set defaultDomain on the RelayDomain \
              of one domain";
@@ -63,12 +62,13 @@ pub(super) fn encode_sender_rules(
         &outbound.headers,
         HeaderRule::parse,
     );
-    Some(SenderRulesBody {
+    let rules = SenderRulesBody {
         default_domain: outbound.default_domain,
         archive: encode_archive(check, "spec.outbound.archive", outbound.archive.as_deref()),
         headers: outbound.headers.iter().map(encode_header_rule).collect(),
         hide_client: outbound.hide_client,
-    })
+    };
+    (rules != SenderRulesBody::default() || !outbound.sender_map.is_empty()).then_some(rules)
 }
 
 /// Returns the field path and domain of each sender that the sender map or a header rule writes.

@@ -210,6 +210,7 @@ impl TableBuilder {
                 generation: 0,
                 audience: DocumentAudience::Edge,
                 body: part,
+                requirement: None,
             });
         }
         // A part from the middle of a long entry may occur twice.

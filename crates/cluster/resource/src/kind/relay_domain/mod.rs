@@ -357,21 +357,6 @@ pub struct OutboundSpec {
     pub hide_client: bool,
 }
 
-impl OutboundSpec {
-    /// Returns the path of the first field that changes or copies submitted mail.
-    pub(crate) fn first_rewriting_field(&self) -> Option<&'static str> {
-        let fields = [
-            ("outbound.defaultDomain", self.default_domain),
-            ("outbound.archive", self.archive.is_some()),
-            ("outbound.senderMap", !self.sender_map.is_empty()),
-            ("outbound.headers", !self.headers.is_empty()),
-            ("outbound.hideClient", self.hide_client),
-        ];
-        let mut fields = fields.into_iter();
-        fields.find_map(|(field, is_set)| is_set.then_some(field))
-    }
-}
-
 /// Return path that receives asynchronous bounces and complaints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]

@@ -5,10 +5,11 @@ use sasl::api_key::{AccountTag, ApiKeyError, ApiKeyHash};
 
 use crate::account::normalize_username;
 use crate::addresses::AddressPattern;
-use crate::document::{AccountBody, Document, DocumentAudience, DocumentKey, DocumentKind};
+use crate::document::{AccountBody, Document, DocumentAudience, DocumentKind};
 use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::kind::relay_domain::encode::encode_hourly_limits;
 use crate::kind::{AccountState, SubmissionAccountSpec};
+use crate::release::Release;
 use crate::validate::{parse_dns_label, parse_secret_name, parse_trusted_network};
 
 /// Maximum username length in bytes, which is that of an email address.
@@ -125,11 +126,6 @@ pub fn encode_submission_account(
         Some(_) => &secret.verifiers,
         None => &written,
     };
-    let key = DocumentKey::new(
-        DocumentKind::SubmissionAccount,
-        resource_id.namespace,
-        resource_id.name,
-    );
     let document = username.map(|username| {
         let body = AccountBody {
             username,
@@ -143,7 +139,13 @@ pub fn encode_submission_account(
             suspended: spec.state == AccountState::Suspended,
             service_account: spec.service_account_name.clone().unwrap_or_default(),
         };
-        Document::encode(key, resource_id.generation, DocumentAudience::Edge, &body)
+        let kind = DocumentKind::SubmissionAccount;
+        let mut document =
+            Document::for_resource(kind, resource_id, DocumentAudience::Edge, spec, &body);
+        if !api_keys.is_empty() {
+            document.require("an account's API key", Release::Three);
+        }
+        document
     });
     check.finish_document(document)
 }

@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{CallError, QueueClient};
-use crate::Role;
 use crate::client::route::Channel;
 use crate::grpc::config_client::ConfigClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
@@ -23,16 +22,10 @@ use proto::v1::{
 pub use put::{ConfigChangeSet, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutError};
 pub use watch::{ConfigStream, ConfigUpdate};
 
-/// The lowest feature level (see `CONFIG_FEATURE_LEVEL`) at which delivery nodes can suppress mail
-/// to whole domains.
-pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
-/// Settings introduced at this feature level or later must be supported by queue nodes too, not
-/// only by edge and delivery nodes. Queue nodes receive most config documents and report those they
-/// cannot read as faulty.
-const QUEUE_NODES_CHECKED_SINCE: u32 = 2;
-/// The version number of the config features that this build supports, which nodes report to the
-/// queue. Raise it when adding a setting that older nodes would silently ignore, so that admin
-/// commands can detect those nodes.
+/// The feature level of release 3, whose delivery nodes can suppress mail to whole domains.
+pub const DOMAIN_SUPPRESSION_SINCE: u32 = 6;
+/// The feature level that this build's nodes report to the queue, so that admin commands and the
+/// operator can detect older nodes. Each release has one.
 pub const CONFIG_FEATURE_LEVEL: u32 = 7;
 /// Maximum number of config documents requested per page.
 const CONFIG_DOCUMENTS_PER_PAGE: u32 = 1_000;
@@ -80,9 +73,7 @@ impl ConfigView {
             // Skip nodes that have not yet reported their feature level: a node is listed as soon
             // as it starts watching the config, a moment before it reports.
             let has_reported = node.acknowledged > 0 || !node.ca_hash.is_empty();
-            let is_concerned =
-                node.role != Role::Queue.as_str() || since >= QUEUE_NODES_CHECKED_SINCE;
-            has_reported && is_concerned && node.files.is_empty() && node.feature_level < since
+            has_reported && node.files.is_empty() && node.feature_level < since
         });
         outdated.map_or(Ok(()), |node| {
             Err(OutdatedNodeError {

@@ -1,0 +1,102 @@
+//! Which release introduced each field of a resource.
+
+use super::Handling::{AsIs, Nodes, Operator};
+use super::Release::{Four, Three, Two};
+use super::{Handling, Release};
+
+/// One row for each field or enum value that release 1 did not have.
+///
+/// A path starts with the kind and leaves out `spec`. `[]` stands for the entries of a list, and
+/// `=Word` for an enum value. A row also covers the children that came with it. A field counts as
+/// set if the spec serializes it, so it must be skipped while it has its default. With `[]` or `.*`
+/// at the end of the path, an empty list or object does not count.
+///
+/// `SmartHost` stands for every smart host, of a RelayDomain or of a DeliveryPool.
+#[rustfmt::skip]
+pub(super) const FIELDS: &[(Release, Handling, &str)] = &[
+    (Four, Nodes, "RelayCluster.pacing.sendAheadExceptions"),
+
+    (Three, Operator, "DeliveryPool.autoscaling"),
+    (Three, Nodes, "DeliveryPool.serves"),
+    (Three, Nodes, "DeliveryPool.overflowPool"),
+    (Three, Nodes, "DeliveryPool.egress.sources"),
+    (Three, Nodes, "DeliveryPool.egress.caSecretName"),
+    (Three, Operator, "DeliveryPool.egress.proxy"),
+    (Three, Nodes, "DeliveryPool.mtaStsExceptions"),
+    (Three, Operator, "EdgePool.autoscaling"),
+    (Three, Nodes, "EdgePool.listeners[].protocol=HTTP"),
+    (Three, Nodes, "EdgePool.http"),
+    (Three, Nodes, "EventSink.events[]=unsubscribed"),
+    (Three, Operator, "QueuePool.storage.maxSize"),
+    (Three, Nodes, "RelayCluster.access.maxTokenLifetimeSeconds"),
+    (Three, Nodes, "RelayCluster.access.nextHopNetworks"),
+    (Three, Nodes, "RelayCluster.blockListChecks"),
+    (Three, Nodes, "RelayCluster.delivery.catch"),
+    (Three, Operator, "RelayCluster.dns.delegationZone"),
+    (Three, Operator, "RelayCluster.dns.publishZones"),
+    (Three, Nodes, "RelayCluster.reputation"),
+    (Three, Operator, "RelayCluster.tracing"),
+    (Three, Nodes, "RelayDomain.aliases.*"),
+    (Three, Nodes, "RelayDomain.inbound.archive"),
+    (Three, Nodes, "RelayDomain.inbound.forwarding"),
+    (Three, Nodes, "RelayDomain.inbound.targets[].caSecretName"),
+    (Three, Nodes, "RelayDomain.outbound.archive"),
+    (Three, Nodes, "RelayDomain.outbound.defaultDomain"),
+    (Three, Nodes, "RelayDomain.outbound.dkim.signHeaders"),
+    (Three, Operator, "RelayDomain.outbound.dns"),
+    (Three, Nodes, "RelayDomain.outbound.headers"),
+    (Three, Nodes, "RelayDomain.outbound.hideClient"),
+    (Three, Nodes, "RelayDomain.outbound.recordSubject"),
+    (Three, Nodes, "RelayDomain.outbound.senderMap"),
+    (Three, Nodes, "RelayDomain.outbound.unsubscribe"),
+    (Three, Nodes, "SmartHost.auth.mechanism"),
+    (Three, Nodes, "SmartHost.auth.oauth.credential"),
+    (Three, Nodes, "SmartHost.caSecretName"),
+    (Three, Nodes, "SmartHost.limits.recipientsPerMessage"),
+    (Three, Nodes, "SubmissionAccount.apiKeyHashes[]"),
+    (Three, Nodes, "SubmissionAccount.sendOnBehalf"),
+
+    (Two, Nodes, "DeliveryPool.dane"),
+    (Two, AsIs, "DeliveryPool.egress.ipFamily"),
+    (Two, AsIs, "DeliveryPool.egress.smartHosts"),
+    (Two, Nodes, "DeliveryPool.mtaSts"),
+    (Two, Nodes, "DeliveryPool.poolLimits"),
+    (Two, Nodes, "EdgePool.authenticationId"),
+    (Two, Nodes, "EdgePool.blockLists"),
+    (Two, AsIs, "EdgePool.clientAddress"),
+    (Two, AsIs, "EdgePool.disabledExtensions"),
+    (Two, Nodes, "EdgePool.disabledExtensions[]=CHUNKING"),
+    (Two, AsIs, "EdgePool.drain"),
+    (Two, Nodes, "EdgePool.listeners[].auth"),
+    (Two, Nodes, "EdgePool.listeners[].clearTextLoginNetworks"),
+    (Two, AsIs, "EdgePool.listeners[].tls.issuerRef"),
+    (Two, Nodes, "EdgePool.milters"),
+    (Two, AsIs, "EdgePool.proxyProtocol"),
+    (Two, AsIs, "EdgePool.selfSignedCertificate"),
+    (Two, AsIs, "EdgePool.service.ipFamilyPolicy"),
+    (Two, Nodes, "EventSink"),
+    (Two, Nodes, "RelayCluster.access.privateTokenEndpoints"),
+    (Two, Nodes, "RelayCluster.access.sinkNetworks"),
+    (Two, Nodes, "RelayCluster.delivery"),
+    (Two, Nodes, "RelayCluster.events"),
+    (Two, Nodes, "RelayCluster.hostname"),
+    (Two, Operator, "RelayCluster.internalTLS.caSecretName"),
+    (Two, Nodes, "RelayCluster.logAddresses"),
+    (Two, Operator, "RelayCluster.maintenanceWindows"),
+    (Two, Nodes, "RelayCluster.pacing"),
+    (Two, Nodes, "RelayCluster.suppression"),
+    (Two, Nodes, "RelayDomain.inbound.recipients"),
+    (Two, Nodes, "RelayDomain.inbound.targets[].protocol"),
+    (Two, Nodes, "RelayDomain.inbound.targets[].tls=Encrypted"),
+    (Two, Nodes, "RelayDomain.inbound.verification"),
+    (Two, Nodes, "RelayDomain.outbound.limits"),
+    (Two, Nodes, "RelayDomain.outbound.returnPath"),
+    (Two, Nodes, "RelayDomain.outbound.smartHosts"),
+    (Two, AsIs, "SmartHost.auth"),
+    (Two, AsIs, "SmartHost.limits"),
+    (Two, AsIs, "SmartHost.provider"),
+    (Two, AsIs, "SmartHost.recipientDomains"),
+    (Two, AsIs, "SmartHost.sender"),
+    (Two, AsIs, "SmartHost.tls=Encrypted"),
+    (Two, Nodes, "SubmissionAccount"),
+];
