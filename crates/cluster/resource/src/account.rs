@@ -12,9 +12,10 @@ use sasl::api_key::{AccountTag, ApiKeyHash};
 
 use crate::addresses::AddressPattern;
 use crate::decode::{DecodeError, decode_protobuf_body, zero_as_none};
-use crate::document::{AccountBody, DocumentKey};
-use crate::kind::DEFAULT_MAIL_CLASS;
+use crate::document::{AccountBody, DocumentKey, DocumentKind};
 use crate::kind::submission_account::encode::parse_api_key_hash;
+use crate::kind::{DEFAULT_MAIL_CLASS, SubmissionAccountSpec};
+use crate::release::Additions;
 use crate::validate::{parse_dns_label, parse_trusted_networks};
 use crate::wildcard::DomainDeclarationIndex;
 
@@ -50,6 +51,8 @@ pub struct Account {
     pub(crate) sender_patterns: Arc<[AddressPattern]>,
     /// Domain declarations, for checking which tenant owns a domain.
     pub(crate) declared: Arc<DomainDeclarationIndex>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<SubmissionAccountSpec>,
 }
 
 impl Account {
@@ -84,6 +87,7 @@ impl Account {
                 .map(|text| AddressPattern::parse(text))
                 .collect::<Result<_, _>>()?,
             declared: Arc::default(),
+            additions: Additions::decode(DocumentKind::SubmissionAccount, &body.additions)?,
         })
     }
 

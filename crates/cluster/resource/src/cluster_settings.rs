@@ -9,12 +9,14 @@ use message::AddressDetail;
 
 use crate::block_list_checks::BlockListChecks;
 use crate::decode::{DecodeError, decode_protobuf_body};
-use crate::document::{ClusterBody, ReputationBody};
+use crate::document::{ClusterBody, DocumentKind, ReputationBody};
 use crate::hostname::parse_hostname;
-use crate::kind::{EventSettings, RetrySpec, SuppressionSettings};
+use crate::kind::{EventSettings, RelayClusterSpec, RetrySpec, SuppressionSettings};
 use crate::pacing::PacingConfig;
 use crate::pool_assignment::PoolAssignments;
+use crate::pool_summary::postmaster_in;
 use crate::recipient_restrictions::RecipientRestrictions;
+use crate::release::Additions;
 use crate::validate::parse_trusted_networks;
 
 /// The settings of a RelayCluster. The default applies if none is declared.
@@ -52,6 +54,8 @@ pub struct ClusterSettings {
     pub pool_assignments: PoolAssignments,
     /// The postmaster's address, as the operator passes it on from the EdgePools.
     pub postmaster: Option<Arc<str>>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<RelayClusterSpec>,
 }
 
 impl ClusterSettings {
@@ -75,7 +79,9 @@ impl ClusterSettings {
             automatic: rule.automatic,
             days: rule.days,
         });
-        let pacing = body.pacing.as_ref().map(PacingConfig::from_body);
+        let additions = Additions::decode(DocumentKind::RelayCluster, &body.additions)?;
+        let overrides = body.pacing.clone().unwrap_or_default();
+        let pacing = PacingConfig::from_body(&overrides, &additions)?;
         Ok(ClusterSettings {
             hostname: parse_hostname(&body.hostname)?.map(Into::into),
             resolvers: resolvers.collect::<Result<_, _>>()?,
@@ -90,7 +96,7 @@ impl ClusterSettings {
             events: events.unwrap_or_default(),
             suppression: suppression.unwrap_or_default(),
             reputation: body.reputation,
-            pacing: Arc::new(pacing.transpose()?.unwrap_or_default()),
+            pacing: Arc::new(pacing),
             block_list_checks: body.block_list_checks,
             private_token_endpoints: body.private_token_endpoints,
             sink_networks: parse_trusted_networks(&body.sink_networks)?,
@@ -100,7 +106,8 @@ impl ClusterSettings {
             token_lifetime_max: (body.max_token_lifetime_seconds)
                 .map(|seconds| Duration::from_secs(seconds.into())),
             pool_assignments: body.delivery_pools.into_iter().collect(),
-            postmaster: body.postmaster.map(Into::into),
+            postmaster: postmaster_in(&body.additions),
+            additions,
         })
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::kind::{Dane, DeliveryPoolSpec, IpFamily, MtaSts};
+use crate::release::Additions;
 use crate::shared_limits::{self, SharedLimits};
 use crate::source_address::SourceAddress;
 
@@ -47,6 +48,8 @@ pub struct DeliverySettings {
     pub is_restricted: bool,
     /// Limits of all nodes of the pool together.
     pub pool_limits: SharedLimits,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<DeliveryPoolSpec>,
 }
 
 impl DeliverySettings {
@@ -72,6 +75,7 @@ impl DeliverySettings {
             is_restricted: pool.serves.is_some(),
             pool_limits: SharedLimits::default()
                 .with_overrides(shared_limits::encode_limits(&pool.pool_limits)),
+            additions: Additions::default(),
         }
     }
 

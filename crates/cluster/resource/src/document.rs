@@ -2,7 +2,8 @@
 //! to the queue.
 //!
 //! The operator or `postroad apply` writes them, and edge and delivery nodes of possibly different
-//! versions read them. Only add fields, and never reuse tag numbers.
+//! versions read them. The protobuf bodies are frozen: a new field goes into their
+//! [`crate::Additions`], and only a secret or a large table still gets a tag.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +11,6 @@ use std::str::FromStr;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 
-use crate::encode::ResourceId;
 use crate::release::FeatureLevelRequirement;
 
 mod bodies;
@@ -196,21 +196,6 @@ impl Document {
             audience,
             body: body.encode_to_vec().into(),
             requirement: None,
-        }
-    }
-
-    /// Builds the document of a resource that has this spec.
-    pub(crate) fn for_resource(
-        kind: DocumentKind,
-        id: ResourceId<'_>,
-        audience: DocumentAudience,
-        spec: &impl serde::Serialize,
-        body: &impl prost::Message,
-    ) -> Document {
-        let key = DocumentKey::new(kind, id.namespace, id.name);
-        Document {
-            requirement: FeatureLevelRequirement::for_spec(kind, spec),
-            ..Document::encode(key, id.generation, audience, body)
         }
     }
 

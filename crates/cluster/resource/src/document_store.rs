@@ -112,7 +112,7 @@ impl ConfigDocumentStore {
                 changed.pools.push(key.clone());
             }
             DocumentKind::EventSink => {
-                let sink = WebhookSettings::from_body(key, decode_protobuf_body(body)?)?;
+                let sink = WebhookSettings::decode(key, body)?;
                 self.sinks.insert(key.clone(), Arc::new(sink));
             }
             DocumentKind::SinkSecret => {

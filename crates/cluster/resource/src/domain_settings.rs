@@ -8,9 +8,10 @@ use message::Mailbox;
 use crate::address_table::DomainTables;
 use crate::catalog::DkimSettings;
 use crate::decode::{DecodeError, decode_protobuf_body, zero_as_none};
-use crate::document::{DomainBody, InboundBody, OutboundBody, UnsubscribeBody};
-use crate::kind::{ForwardingSpec, Verification};
+use crate::document::{DocumentKind, DomainBody, InboundBody, OutboundBody, UnsubscribeBody};
+use crate::kind::{ForwardingSpec, InboundSpec, OutboundSpec, RelayDomainSpec, Verification};
 use crate::recipients::RecipientValidation;
+use crate::release::Additions;
 use crate::rewriting::{DomainAliases, SenderRules, parse_archive_address};
 use crate::route::SmartHost;
 use crate::smart_host::decode_smart_host;
@@ -34,6 +35,8 @@ pub struct DomainSettings {
     /// The catch-all. The catalog adds the table.
     pub(crate) aliases: Option<DomainAliases>,
     pub(crate) tables: DomainTables,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<RelayDomainSpec>,
 }
 
 impl DomainSettings {
@@ -46,12 +49,16 @@ impl DomainSettings {
         }
         let tenant: Arc<str> = parse_dns_label(&body.tenant)?.into();
         let domain: Arc<str> = parse_domain_or_wildcard(&body.domain)?.into();
+        let additions: Additions<RelayDomainSpec> =
+            Additions::decode(DocumentKind::RelayDomain, &body.additions)?;
+        let to = additions.part(|spec| spec.inbound.as_ref());
+        let from = additions.part(|spec| spec.outbound.as_ref());
         Ok(DomainSettings {
             inbound: (body.inbound)
-                .map(|inbound| InboundDomainSettings::from_body(inbound, &tenant))
+                .map(|inbound| InboundDomainSettings::from_body(inbound, &tenant, to))
                 .transpose()?,
             outbound: (body.outbound)
-                .map(|outbound| OutboundDomainSettings::from_body(outbound, &domain, &tenant))
+                .map(|outbound| OutboundDomainSettings::from_body(outbound, &domain, &tenant, from))
                 .transpose()?,
             retired_since_ms,
             aliases: (body.aliases)
@@ -60,6 +67,7 @@ impl DomainSettings {
             tables: DomainTables::new(body.alias_table, body.sender_table),
             domain,
             tenant,
+            additions,
         })
     }
 }
@@ -81,11 +89,23 @@ pub struct InboundDomainSettings {
     pub archive: Option<Mailbox>,
     /// How mail is forwarded, or `None` if the domain has no aliases, archive or `forwarding`.
     pub forwarding: Option<ForwardingSpec>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<InboundSpec>,
 }
 
 impl InboundDomainSettings {
-    fn from_body(body: InboundBody, tenant: &Arc<str>) -> Result<Self, DecodeError> {
-        let targets = body.targets.iter().map(|one| decode_target(one, tenant));
+    fn from_body(
+        body: InboundBody,
+        tenant: &Arc<str>,
+        additions: Additions<InboundSpec>,
+    ) -> Result<Self, DecodeError> {
+        let targets = body.targets.iter().enumerate().map(|(n, one)| {
+            let additions = additions.part(|spec| spec.targets.get(n));
+            decode_target(one, tenant).map(|target| Target {
+                additions,
+                ..target
+            })
+        });
         let archive = body.archive.as_deref().map(parse_archive_address);
         Ok(InboundDomainSettings {
             tenant: tenant.clone(),
@@ -95,6 +115,7 @@ impl InboundDomainSettings {
             verification: Verification::from_wire_number(body.verification),
             archive: archive.transpose()?,
             forwarding: body.forwarding.map(Into::into),
+            additions,
         })
     }
 }
@@ -126,6 +147,8 @@ pub struct OutboundDomainSettings {
     pub unsubscribe: Option<UnsubscribeBody>,
     /// The catalog adds the sender map.
     pub(crate) sender_rules: Option<SenderRules>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<OutboundSpec>,
 }
 
 impl OutboundDomainSettings {
@@ -133,6 +156,7 @@ impl OutboundDomainSettings {
         body: OutboundBody,
         domain: &Arc<str>,
         tenant: &Arc<str>,
+        additions: Additions<OutboundSpec>,
     ) -> Result<Self, DecodeError> {
         let signing = body.signing();
         let limits = body.limits.unwrap_or_default();
@@ -150,8 +174,10 @@ impl OutboundDomainSettings {
                 defer_without_key: signing.defer_unsigned,
                 sign_headers: body.sign_headers.into_iter().map(Arc::from).collect(),
             },
-            smart_hosts: (body.smart_hosts.into_iter())
-                .map(|host| decode_smart_host(host, tenant))
+            smart_hosts: (body.smart_hosts.into_iter().enumerate())
+                .map(|(n, host)| {
+                    decode_smart_host(host, tenant, additions.part(|it| it.smart_hosts.get(n)))
+                })
                 .collect::<Result<_, _>>()?,
             return_path: (!body.return_path_domain.is_empty())
                 .then(|| body.return_path_domain.into()),
@@ -160,6 +186,7 @@ impl OutboundDomainSettings {
             sender_rules: (body.sender_rules)
                 .map(|rules| SenderRules::from_body(rules, domain, tenant))
                 .transpose()?,
+            additions,
         })
     }
 }

@@ -8,7 +8,10 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use crate::filters::{BlockListSettings, MilterSettings};
-use crate::kind::{AuthUse, ClientAddress, EdgeLimits, ListenerProtocol, SmtpExtension, TlsMode};
+use crate::kind::{
+    AuthUse, ClientAddress, EdgeLimits, EdgePoolSpec, ListenerProtocol, SmtpExtension, TlsMode,
+};
+use crate::release::Additions;
 use crate::validate::{NetworkError, parse_proxy_network};
 
 /// The listener that logs, traces and the queue show for mail from `sendmail`.
@@ -47,6 +50,8 @@ pub struct EdgeSettings {
     pub milters: Arc<[MilterSettings]>,
     /// DNS block lists, in order.
     pub block_lists: Arc<[BlockListSettings]>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<EdgePoolSpec>,
 }
 
 /// Settings of a node's HTTP listeners.
@@ -144,6 +149,7 @@ impl FromStr for TrustedProxyNetworks {
 impl EdgeSettings {
     pub(crate) fn new(limits: &EdgeLimits, message_size: u64, drain_seconds: u32) -> EdgeSettings {
         EdgeSettings {
+            additions: Additions::default(),
             connections: limits.connections as usize,
             connections_per_source: limits.connections_per_source as usize,
             message_size,

@@ -13,7 +13,7 @@
 //! | Types and defaults | `kind/`; with feature `kube`, `kind/rules` (CEL) and `schema` (CRDs) |
 //! | YAML to types | `text`, `node`, `lenient`, `hint`, `names`, `parse` |
 //! | One resource to a document | `validate`, `encode`, `kind/*/encode`, `document`, `seal` |
-//! | What older nodes get | `release` |
+//! | Added fields, and what older nodes get | `release` |
 //! | Checks across resources | `compile`, `ownership`, `account_claims` |
 //! | Documents to a catalog | `decode`, `*_settings`, `account`, `document_store`, `catalog`, `route` |
 //!
@@ -64,6 +64,7 @@ mod release;
 mod reply_rule;
 mod reply_text;
 pub mod reputation;
+mod resource_settings;
 mod retired;
 mod return_path;
 mod rewriting;
@@ -146,8 +147,10 @@ pub use recipient_restrictions::{
 };
 pub use recipients::RecipientValidation;
 pub use release::{
-    FeatureLevelRequirement, POOL_FILES, Release, delivery_pool_for_release, edge_pool_for_release,
+    Additions, FeatureLevelRequirement, POOL_FILES, Release, additions_in_document,
+    delivery_pool_for_release, edge_pool_for_release,
 };
+pub use resource_settings::ResourceSettings;
 pub use retired::{
     RETIREMENT_GRACE_MS, RetireDomainError, RetiredDomain, domain_of_key, retire_domain_document,
 };

@@ -12,11 +12,12 @@ use message::EnhancedCode;
 use crate::decode::DecodeError;
 use crate::document::{MailboxProviderBody, PacingBody};
 use crate::encode::{FieldErrorCollector, FieldErrors};
-use crate::kind::PacingSpec;
 pub use crate::kind::ReplyAction;
 use crate::kind::relay_cluster::pacing::default_weight;
-use crate::kind::relay_cluster::pacing::encode::encode_pacing;
+use crate::kind::relay_cluster::pacing::encode::{encode_pacing, parse_send_ahead_exception};
+use crate::kind::{PacingSpec, RelayClusterSpec};
 use crate::lenient_yaml;
+use crate::release::Additions;
 pub use crate::reply_rule::ReplyRule;
 use crate::reply_text::{NormalizedReplyText, spellings_echoed_in_replies};
 pub use crate::shared_limits::SharedLimits;
@@ -213,9 +214,19 @@ impl PacingConfig {
     /// Applies a RelayCluster's overrides to the built-in providers and rules.
     ///
     /// # Errors
-    /// Fails if a rule is invalid.
-    pub(crate) fn from_body(body: &PacingBody) -> Result<PacingConfig, DecodeError> {
-        BUILT_IN_PACING.with_overrides(body, false)
+    /// Fails if a rule or an exception is invalid.
+    pub(crate) fn from_body(
+        body: &PacingBody,
+        additions: &Additions<RelayClusterSpec>,
+    ) -> Result<PacingConfig, DecodeError> {
+        let exceptions = additions.get().into_iter();
+        Ok(PacingConfig {
+            send_ahead_exceptions: exceptions
+                .flat_map(|spec| &spec.pacing.send_ahead_exceptions)
+                .map(|text| parse_send_ahead_exception(text))
+                .collect::<Result<_, _>>()?,
+            ..BUILT_IN_PACING.with_overrides(body, false)?
+        })
     }
 
     /// Applies the overrides in `body`. It may have been written by a version with different
@@ -264,7 +275,7 @@ impl PacingConfig {
             by_suffix: Arc::new(by_suffix),
             tenants: Arc::new(tenants),
             reply_rules: rules.into(),
-            send_ahead_exceptions: body.send_ahead_exceptions.as_slice().into(),
+            send_ahead_exceptions: Arc::default(),
         })
     }
 }

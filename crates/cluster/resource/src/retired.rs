@@ -98,6 +98,7 @@ pub fn retire_domain_document(
         aliases: None,
         alias_table: None,
         sender_table: None,
+        additions: body.additions,
     };
     Ok(RetiredDomain {
         tenant: body.tenant.clone(),

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use sasl::Mechanism;
 
 use crate::catalog::Catalog;
-use crate::kind::OAuthCredential;
+use crate::kind::{OAuthCredential, SmartHostSpec};
+use crate::release::Additions;
 use crate::retired::RETIREMENT_GRACE_MS;
 use crate::target::Target;
 use crate::wildcard::{pattern_covers_domain, wildcards_of};
@@ -31,6 +32,8 @@ pub struct SmartHost {
     pub recipient_domains: Arc<[Arc<str>]>,
     /// The tenant whose RelayDomain declares it; `None` for a smart host of the pool.
     pub owner: Option<Arc<str>>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<SmartHostSpec>,
 }
 
 impl SmartHost {

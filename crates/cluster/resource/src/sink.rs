@@ -5,10 +5,12 @@ use std::fmt;
 use events::EventKind;
 use prost::Message;
 
-use crate::decode::MalformedDocumentBody;
+use crate::decode::{DecodeError, MalformedDocumentBody, decode_protobuf_body};
 use crate::document::{
     CredentialBody, Document, DocumentAudience, DocumentKey, DocumentKind, EventSinkBody,
 };
+use crate::kind::EventSinkSpec;
+use crate::release::Additions;
 use crate::seal::{DecryptError, SealContext, SealedSecret, SealingKey, SealingKeys};
 use crate::text::decode_text;
 
@@ -45,6 +47,8 @@ pub struct WebhookSettings {
     pub suspended: bool,
     /// `None` while this node has no usable Secret for the webhook. Nothing may be sent then.
     pub secrets: Option<WebhookSecrets>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<EventSinkSpec>,
 }
 
 /// A webhook subscribes to an event kind that only a newer version supports.
@@ -53,14 +57,8 @@ pub struct WebhookSettings {
 pub struct UnknownEventKind(u32);
 
 impl WebhookSettings {
-    /// Decodes an EventSink's document.
-    ///
-    /// # Errors
-    /// Fails on an event kind unknown to this version.
-    pub fn from_body(
-        key: &DocumentKey,
-        body: EventSinkBody,
-    ) -> Result<WebhookSettings, UnknownEventKind> {
+    pub(crate) fn decode(key: &DocumentKey, body: &[u8]) -> Result<WebhookSettings, DecodeError> {
+        let body: EventSinkBody = decode_protobuf_body(body)?;
         let kind = |number: u32| EventKind::from_number(number).ok_or(UnknownEventKind(number));
         Ok(WebhookSettings {
             namespace: key.namespace.clone(),
@@ -73,6 +71,7 @@ impl WebhookSettings {
             batch_seconds: body.batch_seconds,
             suspended: body.suspended,
             secrets: None,
+            additions: Additions::decode(DocumentKind::EventSink, &body.additions)?,
         })
     }
 }

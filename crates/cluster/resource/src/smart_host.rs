@@ -13,6 +13,7 @@ use crate::kind::{
     AuthMechanism, OAuthCredential, OAuthSpec, SmartHostAuth, SmartHostSpec, SmartHostTls,
 };
 use crate::provider::SmartHostPreset;
+use crate::release::Additions;
 use crate::route::{OAuthClient, SmartHost, SmartHostLimits, SmartHostLogin};
 use crate::seal::SealedSecret;
 use crate::shared_limits::PER_SECOND_MAX;
@@ -123,6 +124,7 @@ pub(crate) fn parse(
         tls,
         lmtp: false,
         ca,
+        additions: Additions::default(),
     };
     Some(SmartHost {
         target,
@@ -139,6 +141,7 @@ pub(crate) fn parse(
         recipient_domains: domains.into(),
         rewrites: known.rewrites.iter().map(|name| (*name).into()).collect(),
         single_signature: known.single_signature,
+        additions: Additions::default(),
         owner: None,
     })
 }
@@ -381,6 +384,7 @@ pub(crate) fn encode_smart_host(host: &SmartHost) -> SmartHostBody {
 pub(crate) fn decode_smart_host(
     body: SmartHostBody,
     namespace: &str,
+    additions: Additions<SmartHostSpec>,
 ) -> Result<SmartHost, DecodeError> {
     let target = body.target.unwrap_or_default();
     let oauth = body.oauth.map(decode_oauth).transpose()?;
@@ -411,6 +415,7 @@ pub(crate) fn decode_smart_host(
         rewrites: body.rewrites.into_iter().map(Arc::from).collect(),
         single_signature: body.single_signature,
         owner: Some(namespace.into()),
+        additions,
     })
 }
 

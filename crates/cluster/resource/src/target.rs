@@ -7,7 +7,9 @@ use std::sync::Arc;
 use crate::decode::DecodeError;
 use crate::document::MailServerBody;
 use crate::encode::FieldErrorCollector;
+use crate::kind::TargetSpec;
 use crate::next_hop_guard::check_next_hop;
+use crate::release::Additions;
 use crate::validate::{HostError, parse_host, parse_secret_name};
 
 /// A host name (lower-case A-label) or an address.
@@ -42,6 +44,8 @@ pub struct Target {
     /// Name of a CA bundle that is trusted for this server only, in addition to the default roots.
     /// Look it up with [`crate::Catalog::ca_bundle`].
     pub ca: Option<Arc<str>>,
+    /// The fields that releases after 3 added.
+    pub additions: Additions<TargetSpec>,
 }
 
 /// TLS policy for connections to a server.
@@ -145,5 +149,6 @@ pub(crate) fn decode_target(body: &MailServerBody, namespace: &str) -> Result<Ta
         lmtp,
         ca: (!body.ca_secret.is_empty())
             .then(|| namespaced_secret_name(namespace, &body.ca_secret)),
+        additions: Additions::default(),
     })
 }

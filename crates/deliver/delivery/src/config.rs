@@ -142,6 +142,7 @@ mod tests {
                 tls,
                 lmtp: false,
                 ca: None,
+                additions: Default::default(),
             };
             let host = SmartHost {
                 target,
@@ -150,6 +151,7 @@ mod tests {
                 limits: SmartHostLimits::default(),
                 rewrites: Default::default(),
                 single_signature: false,
+                additions: Default::default(),
                 recipient_domains: Default::default(),
                 owner: None,
             };

@@ -6,13 +6,13 @@ use admin_client::senders::describe_thresholds;
 use bytes::Bytes;
 use prost::Message;
 use resource::document::{
-    AccountBody, CaBundleBody, ClusterBody, DomainBody, EventSinkBody, FORMAT_UPGRADE_DOCUMENT_KEY,
+    AccountBody, CaBundleBody, ClusterBody, DomainBody, FORMAT_UPGRADE_DOCUMENT_KEY,
     HourlyLimitsBody, MANUAL_PAUSES_DOCUMENT_KEY, MailServerBody, OutboundBody, PacingBody,
     RESERVED_RECIPIENTS_PREFIX, RecipientCheckBody, SharedLimitsBody, SmartHostBody,
     TokenIssuerBody,
 };
 use resource::{
-    DocumentKey, ReplyAction, Verification, WebhookSettings, domain_of_key, strip_wildcard_prefix,
+    DocumentKey, ReplyAction, ResourceSettings, Verification, domain_of_key, strip_wildcard_prefix,
 };
 use serde_json::{Value, json};
 
@@ -107,7 +107,9 @@ fn describe_restricted_pool(key: &str, body: &[u8]) -> Option<String> {
 
 fn summarize_event_sink(key: &str, body: &[u8]) -> Option<Value> {
     let key: DocumentKey = key.parse().ok()?;
-    let sink = WebhookSettings::from_body(&key, EventSinkBody::decode(body).ok()?).ok()?;
+    let ResourceSettings::Webhook(sink) = ResourceSettings::decode(&key, body)? else {
+        return None;
+    };
     Some(json!({ "says": sinks::describe_sink(&sink), "body": sinks::to_json(&sink) }))
 }
 
@@ -332,13 +334,8 @@ fn describe_pacing(body: &PacingBody) -> (String, Value) {
     if body.without_built_in_replies {
         summary += ", no built-in reply rules";
     }
-    if !body.send_ahead_exceptions.is_empty() {
-        let count = body.send_ahead_exceptions.len();
-        summary += &format!(", {count} exception(s) from sending ahead");
-    }
     let all = json!({ "providers": providers.collect::<Vec<_>>(), "tenants": tenants.collect::<Vec<_>>(),
-                      "replies": replies.collect::<Vec<_>>(), "built_in_replies": !body.without_built_in_replies,
-                      "send_ahead_exceptions": body.send_ahead_exceptions });
+                      "replies": replies.collect::<Vec<_>>(), "built_in_replies": !body.without_built_in_replies });
     (summary, all)
 }
 

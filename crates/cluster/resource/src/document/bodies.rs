@@ -1,9 +1,16 @@
-//! Protobuf messages for the bodies of config documents. Only add fields, and never reuse a tag
-//! number.
+//! Protobuf messages for the bodies of config documents, as release 3 has them.
 
 use bytes::Bytes;
 
 use super::{AddressTableBody, AliasesBody, ForwardingBody, PacingBody, SenderRulesBody};
+
+/// The field that the bodies of all resources share.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct AdditionsBody {
+    /// The resource's [`crate::Additions`] as JSON, or empty if it sets none.
+    #[prost(string, tag = "100")]
+    pub additions: String,
+}
 
 /// The settings of a RelayCluster that nodes need.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -61,10 +68,9 @@ pub struct ClusterBody {
     /// Block lists on which the relay's own addresses and domains are looked up.
     #[prost(message, optional, tag = "46")]
     pub block_list_checks: Option<crate::BlockListChecks>,
-    /// The EdgePools' postmaster address. Only the operator writes it, because it sends no EdgePools
-    /// to the queue nodes.
-    #[prost(string, optional, tag = "47")]
-    pub postmaster: Option<String>,
+    /// The resource's [`crate::Additions`] as JSON, or empty if it sets none.
+    #[prost(string, tag = "100")]
+    pub additions: String,
 }
 
 impl ClusterBody {
@@ -138,6 +144,9 @@ pub struct DomainBody {
     /// Present if the domain has aliases or a catch-all.
     #[prost(message, optional, tag = "10")]
     pub aliases: Option<AliasesBody>,
+    /// The resource's [`crate::Additions`] as JSON, or empty if it sets none.
+    #[prost(string, tag = "100")]
+    pub additions: String,
 }
 
 /// Routing and signing settings of a removed domain, kept for queued mail. No new mail is accepted
@@ -428,6 +437,9 @@ pub struct AccountBody {
     /// The account may send with a From in a domain that the relay does not know.
     #[prost(bool, tag = "10")]
     pub send_on_behalf: bool,
+    /// The resource's [`crate::Additions`] as JSON, or empty if it sets none.
+    #[prost(string, tag = "100")]
+    pub additions: String,
 }
 
 /// The issuer of ServiceAccount tokens.
@@ -542,4 +554,7 @@ pub struct EventSinkBody {
     /// Event delivery is suspended.
     #[prost(bool, tag = "7")]
     pub suspended: bool,
+    /// The resource's [`crate::Additions`] as JSON, or empty if it sets none.
+    #[prost(string, tag = "100")]
+    pub additions: String,
 }

@@ -1,5 +1,4 @@
-//! The delivery rate settings in a RelayCluster's config document. Only add fields, and never reuse
-//! a tag number.
+//! The delivery rate settings in a RelayCluster's config document.
 
 /// A RelayCluster's overrides of the providers and reply rules that are built into each node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -16,10 +15,6 @@ pub struct PacingBody {
     /// The built-in rules do not apply.
     #[prost(bool, tag = "4")]
     pub without_built_in_replies: bool,
-    /// Next hops to which no envelope is sent ahead: host name suffixes as lower-case A-labels, IP
-    /// addresses in canonical form, or `*`.
-    #[prost(string, repeated, tag = "5")]
-    pub send_ahead_exceptions: Vec<String>,
 }
 
 /// A mailbox provider.

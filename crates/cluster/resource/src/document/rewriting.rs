@@ -1,5 +1,4 @@
-//! The parts of a RelayDomain's document that change mail. Only add fields, and never reuse a tag
-//! number.
+//! The parts of a RelayDomain's document that change mail.
 
 /// A domain's settings for aliases.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

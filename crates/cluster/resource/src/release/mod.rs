@@ -1,8 +1,9 @@
 //! The releases of Postroad, and what a node of each can read.
 //!
 //! [`table::FIELDS`] says which release introduced each field. The feature level that a resource
-//! needs and the pool files of older nodes follow from it.
+//! needs, the pool files of older nodes and the JSON in a document follow from it.
 
+mod additions;
 mod path;
 mod pools;
 mod table;
@@ -11,13 +12,16 @@ mod tests;
 
 use std::sync::LazyLock;
 
+use prost::Message;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::document::{Document, DocumentKind};
+use crate::document::{AdditionsBody, Document, DocumentAudience, DocumentKey, DocumentKind};
+use crate::encode::ResourceId;
 use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
 use path::FieldPath;
 
+pub use additions::{Additions, additions_in_document};
 pub(crate) use pools::pool_document_json;
 pub use pools::{POOL_FILES, delivery_pool_for_release, edge_pool_for_release};
 
@@ -173,6 +177,31 @@ impl FeatureLevelRequirement {
 }
 
 impl Document {
+    /// Builds the document of a resource from its protobuf body and the added fields of its spec.
+    pub(crate) fn for_resource(
+        kind: DocumentKind,
+        id: ResourceId<'_>,
+        audience: DocumentAudience,
+        spec: &impl Serialize,
+        body: &impl Message,
+    ) -> Document {
+        let spec = json!(spec);
+        let added = additions::select(additions::added_fields(kind), &spec);
+        let additions = added.map(|added| added.to_string()).unwrap_or_default();
+        // Concatenated protobuf messages decode as their merge.
+        let parts = [
+            body.encode_to_vec(),
+            AdditionsBody { additions }.encode_to_vec(),
+        ];
+        Document {
+            key: DocumentKey::new(kind, id.namespace, id.name),
+            generation: id.generation,
+            audience,
+            body: parts.concat().into(),
+            requirement: FeatureLevelRequirement::for_json(kind, &spec),
+        }
+    }
+
     /// Raises the document's requirement for a setting that is not a field of its spec.
     pub(crate) fn require(&mut self, setting: &str, release: Release) {
         let level = self.requirement.as_ref().map_or(0, |it| it.feature_level);

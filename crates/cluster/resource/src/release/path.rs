@@ -1,6 +1,6 @@
-//! Finds and removes a field in a spec's JSON, by a path of the release table.
+//! Finds, copies and removes a field in a spec's JSON, by a path of the release table.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// One step of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,11 @@ impl FieldPath {
         is_set(&self.0, spec)
     }
 
+    /// Copies every value at this path to the same place in `to`.
+    pub fn copy(&self, from: &Value, to: &mut Value) {
+        copy(&self.0, from, to);
+    }
+
     /// Removes every value at this path.
     pub fn remove_from(&self, spec: &mut Value) {
         keep(&self.0, spec);
@@ -55,6 +60,22 @@ fn is_set(steps: &[Step], value: &Value) -> bool {
         ([Step::Each, rest @ ..], Value::Array(all)) => all.iter().any(|one| is_set(rest, one)),
         ([Step::Each, rest @ ..], Value::Object(all)) => all.values().any(|one| is_set(rest, one)),
         ([Step::Each, ..], _) => false,
+    }
+}
+
+fn copy(steps: &[Step], from: &Value, to: &mut Value) {
+    match (steps, from) {
+        _ if !is_set(steps, from) => {}
+        ([Step::Field(name), rest @ ..], _) => copy(rest, &from[name], &mut to[name]),
+        ([Step::Each, Step::Field(_), ..], Value::Array(all)) => {
+            if to.is_null() {
+                *to = vec![Value::Object(Map::new()); all.len()].into();
+            }
+            for (n, one) in all.iter().enumerate() {
+                copy(&steps[1..], one, &mut to[n]);
+            }
+        }
+        _ => to.clone_from(from),
     }
 }
 

@@ -140,6 +140,7 @@ fn routes_are_targets_then_smart_host_then_mx() {
             tls: TlsPolicy::Opportunistic,
             lmtp: false,
             ca: None,
+            additions: Default::default(),
         },
         Target {
             host: Host::Ip(ip("192.0.2.7")),
@@ -147,6 +148,7 @@ fn routes_are_targets_then_smart_host_then_mx() {
             tls: TlsPolicy::Opportunistic,
             lmtp: false,
             ca: None,
+            additions: Default::default(),
         },
     ];
     assert_eq!(
@@ -170,12 +172,14 @@ fn routes_are_targets_then_smart_host_then_mx() {
                     tls: TlsPolicy::Opportunistic,
                     lmtp: false,
                     ca: None,
+                    additions: Default::default(),
                 },
                 login: None,
                 sender: None,
                 limits: SmartHostLimits::default(),
                 rewrites: Default::default(),
                 single_signature: false,
+                additions: Default::default(),
             }]
             .into()
         )

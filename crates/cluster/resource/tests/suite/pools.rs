@@ -223,11 +223,17 @@ fn bounces_need_no_pool_of_their_own_and_use_no_other_tenants() {
 
 #[test]
 fn the_operator_passes_the_postmaster_on_in_the_cluster_document() {
-    let compiled = compile(&[("RelayCluster", "postroad", json!({}))]).unwrap();
+    let compiled = compile(&[(
+        "RelayCluster",
+        "postroad",
+        json!({"pacing": {"sendAheadExceptions": ["*"]}}),
+    )])
+    .unwrap();
     let mut document = compiled.documents[0].clone();
     document.add_postmaster("ops@shop.example").unwrap();
     let mut store = ConfigDocumentStore::default();
     assert_eq!(store.apply_changes([(document.key, document.body)], []), []);
     let catalog = store.build_catalog(&Catalog::default());
     assert_eq!(catalog.postmaster(), Some("ops@shop.example"));
+    assert_eq!(catalog.rate_limit_settings().send_ahead_exceptions(), ["*"]);
 }

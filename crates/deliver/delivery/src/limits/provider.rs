@@ -240,6 +240,7 @@ mod tests {
                 tls,
                 lmtp,
                 ca: None,
+                additions: Default::default(),
             }]))
         };
         let usual = key_of(TlsPolicy::Opportunistic, false);

@@ -241,6 +241,7 @@ mod tests {
                 tls: resource::TlsPolicy::Required,
                 lmtp: false,
                 ca: None,
+                additions: Default::default(),
             },
             login: Some(resource::SmartHostLogin {
                 credential: credential.into(),
@@ -256,6 +257,7 @@ mod tests {
             },
             rewrites: Default::default(),
             single_signature: false,
+            additions: Default::default(),
             recipient_domains: Default::default(),
             owner: None,
         };

@@ -290,6 +290,7 @@ fn smart_host_without_login(target: Target) -> SmartHost {
         limits: SmartHostLimits::default(),
         rewrites: Default::default(),
         single_signature: false,
+        additions: Default::default(),
         recipient_domains: Default::default(),
         owner: None,
     }

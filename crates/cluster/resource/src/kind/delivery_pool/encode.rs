@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use crate::delivery_settings::DeliverySettings;
+use crate::document::DocumentKind;
 use crate::encode::{FieldError, FieldErrorCollector};
 use crate::hostname::parse_hostname;
 use crate::kind::DeliveryPoolSpec;
+use crate::release::Additions;
 use crate::route::SmartHost;
 use crate::shared_limits;
 use crate::smart_host;
@@ -97,7 +99,12 @@ pub fn validate_delivery_pool(
         &spec.mta_sts_exceptions,
         |text| parse_domain(text).map(Arc::<str>::from),
     );
+    let additions = Additions::of_pool(DocumentKind::DeliveryPool, spec);
+    for (n, host) in smart_hosts.iter_mut().enumerate() {
+        host.additions = additions.part(|spec| spec.smart_hosts().nth(n));
+    }
     let settings = DeliverySettings {
+        additions,
         ca: ca.map(|secret| namespaced_secret_name(namespace, &secret)),
         mta_sts_exceptions: exceptions.into(),
         sources: parse_sources(&mut check, namespace, egress),

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use super::drain::ACCEPT_SECONDS_MAX;
+use crate::document::DocumentKind;
 use crate::edge_settings::{EdgeSettings, HttpSettings, ListenerSettings};
 use crate::encode::{FieldError, FieldErrorCollector};
 use crate::filters;
 use crate::hostname::parse_hostname;
 use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol, TlsMode};
+use crate::release::Additions;
 use crate::validate::{
     check_bounds, parse_bounded_quantity, parse_domain, parse_mail_address, parse_private_network,
     parse_proxy_network,
@@ -115,6 +117,7 @@ pub fn validate_edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<Field
             authentication_id: id?.map(Into::into),
             milters,
             block_lists,
+            additions: Additions::of_pool(DocumentKind::EdgePool, spec),
             ..EdgeSettings::new(limits, size?, spec.drain_seconds)
         })
     })();

@@ -74,6 +74,7 @@ pub fn encode_event_sink(
         batch_events: spec.batch.events,
         batch_seconds: spec.batch.seconds,
         suspended: spec.suspended,
+        ..EventSinkBody::default()
     };
     check.finish_document(Some(Document::for_resource(
         DocumentKind::EventSink,

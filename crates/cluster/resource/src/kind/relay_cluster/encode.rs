@@ -12,6 +12,7 @@ use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::hostname::parse_hostname;
 use crate::kind::{LogAddresses, RelayClusterSpec};
 use crate::pacing::PacingConfig;
+use crate::release::Additions;
 use crate::target::{Target, TlsPolicy, encode_target, parse_next_hop};
 use crate::validate::{
     NetworkError, check_bounds, parse_mail_address, parse_resolver_address, parse_trusted_network,
@@ -97,6 +98,7 @@ pub fn encode_relay_cluster(
             tls: TlsPolicy::Off,
             lmtp: false,
             ca: None,
+            additions: Additions::default(),
         }))
     });
     let mut only_to: Vec<String> = only_to.iter().map(ToString::to_string).collect();
@@ -153,7 +155,6 @@ pub fn encode_relay_cluster(
     let body = ClusterBody {
         reputation,
         block_list_checks: spec.block_list_checks.encode(&mut check),
-        delivery_pools: Vec::new(),
         resolvers: resolvers.iter().map(ToString::to_string).collect(),
         retry: Some(RetryScheduleBody {
             first_seconds: retry.first_seconds,
@@ -183,7 +184,7 @@ pub fn encode_relay_cluster(
         pacing,
         next_hop_networks,
         max_token_lifetime_seconds,
-        postmaster: None,
+        ..ClusterBody::default()
     };
     check.finish_document(Some(Document::for_resource(
         DocumentKind::RelayCluster,

@@ -15,6 +15,7 @@ use crate::kind::{
     RecipientsMode, RelayDomainSpec, SmartHostAuth, TargetProtocol, TargetSpec, TargetTls,
 };
 use crate::recipients;
+use crate::release::Additions;
 use crate::smart_host::{self, SmartHostLoginError};
 use crate::target::{Host, Target, TlsPolicy, encode_target, parse_ca_secret_name, parse_next_hop};
 use crate::unsubscribe::encode_unsubscribe;
@@ -158,7 +159,7 @@ pub fn encode_relay_domain(
             aliases,
             alias_table,
             sender_table,
-            retired: None,
+            ..DomainBody::default()
         };
         Document::for_resource(
             DocumentKind::RelayDomain,
@@ -418,5 +419,6 @@ fn parse_target(
         tls,
         lmtp,
         ca: None,
+        additions: Additions::default(),
     })
 }

@@ -138,6 +138,7 @@ pub fn encode_submission_account(
             send_on_behalf: spec.send_on_behalf,
             suspended: spec.state == AccountState::Suspended,
             service_account: spec.service_account_name.clone().unwrap_or_default(),
+            ..AccountBody::default()
         };
         let kind = DocumentKind::SubmissionAccount;
         let mut document =

@@ -75,6 +75,7 @@ fn single_connection_tests_the_login() {
             tls: resource::TlsPolicy::Required,
             lmtp: false,
             ca: None,
+            additions: Default::default(),
         },
         login: Some(resource::SmartHostLogin {
             credential: "shop/ses".into(),
@@ -90,6 +91,7 @@ fn single_connection_tests_the_login() {
         },
         rewrites: Default::default(),
         single_signature: false,
+        additions: Default::default(),
         recipient_domains: Default::default(),
         owner: None,
     };

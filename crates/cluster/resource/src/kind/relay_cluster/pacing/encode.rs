@@ -50,14 +50,14 @@ pub(crate) fn encode_pacing(
     let rules = spec.replies.iter().map(|one| one.name.as_str());
     check_list_length_and_names(check, "replies", REPLY_RULES_MAX, rules);
 
+    check.parse_each(
+        "spec.pacing.sendAheadExceptions",
+        SEND_AHEAD_EXCEPTIONS_MAX,
+        &spec.send_ahead_exceptions,
+        |text| parse_send_ahead_exception(text),
+    );
     let mut body = PacingBody {
         without_built_in_replies: spec.built_in_replies == Switch::Disabled,
-        send_ahead_exceptions: check.parse_each(
-            "spec.pacing.sendAheadExceptions",
-            SEND_AHEAD_EXCEPTIONS_MAX,
-            &spec.send_ahead_exceptions,
-            |text| parse_send_ahead_exception(text),
-        ),
         ..PacingBody::default()
     };
     let mut owners = built_in_providers_by_suffix(spec, built_in);
@@ -186,7 +186,7 @@ fn parse_mx_suffix(text: &str) -> Result<String, InvalidMxSuffix> {
 }
 
 /// Parses `*`, an IP address or a hostname suffix, ignoring a leading `*.` or `.`.
-fn parse_send_ahead_exception(text: &str) -> Result<String, HostError> {
+pub(crate) fn parse_send_ahead_exception(text: &str) -> Result<String, HostError> {
     if text == ANY_NEXT_HOP {
         return Ok(text.into());
     }
