@@ -400,11 +400,7 @@ mod tests {
         assert!(wait_for_leadership(&mut leading).await);
         // Use a separate thread, because a held lock would otherwise block the test too.
         let renewed = std::thread::spawn(move || election.send_replace(true));
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(
-            renewed.is_finished(),
-            "the next renewal waits for the work to end"
-        );
+        test_support::eventually("the renewal", || renewed.is_finished().then_some(())).await;
         drop(leading);
     }
 }

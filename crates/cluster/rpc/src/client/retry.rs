@@ -195,3 +195,28 @@ impl AppendRetryState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_is_unknown_only_after_an_unanswered_attempt() {
+        let answer = |outcome: AppendOutcome| {
+            AttemptResponse::Answer(AppendAnswer {
+                outcome: outcome.into(),
+                ..AppendAnswer::default()
+            })
+        };
+        for (first, unknown) in [
+            (answer(AppendOutcome::Busy), false),
+            (AttemptResponse::NotWritten, false),
+            (AttemptResponse::Unknown, true),
+        ] {
+            let mut append = AppendRetryState::new(0, None);
+            assert_eq!(append.handle_reply(first), None);
+            assert_eq!(append.handle_reply(answer(AppendOutcome::NotLeader)), None);
+            assert_eq!(append.timeout_result(), AppendResult::TimedOut { unknown });
+        }
+    }
+}

@@ -11,13 +11,13 @@ use proto::v1::{
 };
 use proto::{Ulid, ulid_bytes};
 use rpc::{AppendResult, CallError, Role, SettleOutcome};
+use test_support::{DEADLINE, eventually};
 
 use crate::support::{
     ScriptedResponse, TestCa, bind_loopback, sample_append_operation, single_shard_topology,
     start_fake_node, start_fake_node_on_listener, unused_address,
 };
 
-const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPOND_CREATED: ScriptedResponse = ScriptedResponse::Append(AppendOutcome::Created);
 
 fn message_id(n: u128) -> Ulid {
@@ -41,8 +41,8 @@ async fn a_redirect_is_followed() {
         move |_, _| ScriptedResponse::Redirect(hint.clone()),
     )
     .await;
-    let client = pki.queue_client(Role::Edge, &[&first.address], CLIENT_CALL_TIMEOUT);
-    let view = client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&first.address], DEADLINE);
+    let view = client.wait_for_topology(DEADLINE).await.unwrap();
     assert_eq!(view.shard_leader_address(0), Some(first.address.as_str()));
 
     let body = Bytes::from_static(b"Subject: hello\r\n\r\n");
@@ -74,8 +74,8 @@ async fn a_stream_broken_after_the_write_is_retried_with_the_same_id() {
         },
     )
     .await;
-    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&node.address], DEADLINE);
+    client.wait_for_topology(DEADLINE).await.unwrap();
     let outcome = client
         .append(
             0,
@@ -101,7 +101,7 @@ async fn final_outcomes_are_not_retried() {
         script,
     )
     .await;
-    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
+    let client = pki.queue_client(Role::Edge, &[&node.address], DEADLINE);
     let expected = [
         AppendResult::Full,
         AppendResult::Conflict,
@@ -125,25 +125,38 @@ async fn final_outcomes_are_not_retried() {
 async fn timeout_reports_whether_the_outcome_is_unknown() {
     let pki = TestCa::new("mail");
     let short = Duration::from_millis(700);
-    // Behavior by message ID: 1 is never answered, 2 always gets `Busy`, and 3 breaks the stream
-    // once and then always gets `NotLeader`.
+    // Behavior by message ID: 1 is never answered, 2 is created, and 3 breaks the stream once and
+    // then always gets `NotLeader`.
     let node = start_fake_node(
         pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         |id, nth| match (id.random(), nth) {
             (1, _) => ScriptedResponse::Nothing,
-            (2, _) => ScriptedResponse::Append(AppendOutcome::Busy),
+            (2, _) => RESPOND_CREATED,
             (_, 0) => ScriptedResponse::AbortStream,
             _ => ScriptedResponse::Redirect(String::new()),
         },
     )
     .await;
-    let client = pki.queue_client(Role::Edge, &[&node.address], short);
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
-    let ask = |n| client.append(0, sample_append_operation(message_id(n), &Bytes::new()));
-    assert_eq!(ask(1).await, AppendResult::TimedOut { unknown: true });
-    assert_eq!(ask(2).await, AppendResult::TimedOut { unknown: false });
-    assert_eq!(ask(3).await, AppendResult::TimedOut { unknown: true });
+    let client = pki.queue_client(Role::Edge, &[&node.address], DEADLINE);
+    client.wait_for_topology(DEADLINE).await.unwrap();
+    let ask = |n, timeout| {
+        client.append_within(
+            0,
+            sample_append_operation(message_id(n), &Bytes::new()),
+            timeout,
+        )
+    };
+    // On an open stream, a request is written at once.
+    assert_eq!(ask(2, DEADLINE).await, AppendResult::Created);
+    assert_eq!(
+        ask(1, short).await,
+        AppendResult::TimedOut { unknown: true }
+    );
+    assert_eq!(
+        ask(3, short).await,
+        AppendResult::TimedOut { unknown: true }
+    );
 
     let unconnected_client =
         TestCa::new("mail").queue_client(Role::Edge, &[&unused_address().await], short);
@@ -151,8 +164,15 @@ async fn timeout_reports_whether_the_outcome_is_unknown() {
         .append(0, sample_append_operation(message_id(4), &Bytes::new()))
         .await;
     assert_eq!(outcome, AppendResult::TimedOut { unknown: false });
+    eventually("a connection error", || {
+        unconnected_client
+            .current_topology()
+            .connection_error()
+            .map(drop)
+    })
+    .await;
     let error = unconnected_client
-        .wait_for_topology(short)
+        .wait_for_topology(Duration::ZERO)
         .await
         .unwrap_err();
     assert!(
@@ -176,8 +196,8 @@ async fn pending_request_moves_to_new_leader() {
         |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let client = pki.queue_client(Role::Edge, &[&old.address], CLIENT_CALL_TIMEOUT);
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&old.address], DEADLINE);
+    client.wait_for_topology(DEADLINE).await.unwrap();
     let body = Bytes::new();
     let mut append =
         std::pin::pin!(client.append(0, sample_append_operation(message_id(1), &body)));
@@ -215,9 +235,9 @@ async fn topology_comes_from_the_next_node_when_the_first_is_down() {
             &node.address,
             &unused_address().await,
         ],
-        CLIENT_CALL_TIMEOUT,
+        DEADLINE,
     );
-    let view = client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let view = client.wait_for_topology(DEADLINE).await.unwrap();
     assert_eq!(view.shard_leader_address(0), Some(node.address.as_str()));
     assert!(view.cluster_time_ms(std::time::Instant::now()) >= Some(1_700_000_000_000));
 }
@@ -240,7 +260,7 @@ async fn settle_retries_until_there_is_an_outcome() {
     // Use a 1 ms append deadline to show that it does not apply to settle (delivery result)
     // requests.
     let client = pki.queue_client(Role::Delivery, &[&node.address], Duration::from_millis(1));
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    client.wait_for_topology(DEADLINE).await.unwrap();
     let item = Some(ItemRef {
         message: ulid_bytes(message_id(1)),
         number: 0,
@@ -273,8 +293,8 @@ async fn fetch_returns_body_from_leader_or_gone_error() {
         move |_, _| ScriptedResponse::Redirect(hint.clone()),
     )
     .await;
-    let client = pki.queue_client(Role::Delivery, &[&first.address], CLIENT_CALL_TIMEOUT);
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Delivery, &[&first.address], DEADLINE);
+    client.wait_for_topology(DEADLINE).await.unwrap();
     assert_eq!(
         client
             .fetch_body_range(0, message_id(1), 0, 1 << 20)
@@ -298,7 +318,7 @@ async fn lease_stream_is_bidirectional() {
         |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let client = pki.queue_client(Role::Delivery, &[&node.address], CLIENT_CALL_TIMEOUT);
+    let client = pki.queue_client(Role::Delivery, &[&node.address], DEADLINE);
     let (ask, events) = client
         .open_lease_stream(&node.address, LeaseHello::default())
         .await
@@ -341,8 +361,8 @@ async fn ten_thousand_appends_are_answered_out_of_order() {
         |me| single_shard_topology(me, 1, &[me]),
         script,
     );
-    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&node.address], DEADLINE);
+    client.wait_for_topology(DEADLINE).await.unwrap();
     let body = Bytes::from(vec![b'x'; 1024]);
     let appends = (0..10_000u128).map(|n| {
         let (client, body) = (&client, &body);
@@ -382,8 +402,8 @@ async fn cancelled_append_does_not_break_the_stream() {
         },
     )
     .await;
-    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
-    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&node.address], DEADLINE);
+    client.wait_for_topology(DEADLINE).await.unwrap();
     let dropped = client.append(0, sample_append_operation(message_id(1), &Bytes::new()));
     assert!(
         tokio::time::timeout(Duration::from_millis(50), dropped)

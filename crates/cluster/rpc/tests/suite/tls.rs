@@ -8,11 +8,10 @@ use rpc::client::describe_status;
 use rpc::grpc::queue_client::QueueClient as Stub;
 use rpc::tls::{QueueTlsConnector, grpc_endpoint};
 use rpc::{NodeTls, Role};
+use test_support::{DEADLINE, eventually};
 use tonic::Status;
 
 use crate::support::{ScriptedResponse, TestCa, single_shard_topology, start_fake_node};
-
-const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn call_watch_topology(connector: QueueTlsConnector, address: &str) -> Result<(), Status> {
     let channel = grpc_endpoint(address)
@@ -33,9 +32,17 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
         |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let client = theirs.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
+    let client = theirs.queue_client(Role::Edge, &[&node.address], DEADLINE);
+    eventually("the refusal", || {
+        client
+            .current_topology()
+            .connection_error()
+            .filter(|error| error.contains("not issued by"))
+            .map(drop)
+    })
+    .await;
     let error = client
-        .wait_for_topology(Duration::from_millis(500))
+        .wait_for_topology(Duration::ZERO)
         .await
         .unwrap_err()
         .to_string();
@@ -64,8 +71,8 @@ async fn permission_error_names_the_required_role() {
         |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let edge = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
-    edge.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let edge = pki.queue_client(Role::Edge, &[&node.address], DEADLINE);
+    edge.wait_for_topology(DEADLINE).await.unwrap();
     let status = edge
         .open_lease_stream(&node.address, LeaseHello::default())
         .await
@@ -162,13 +169,8 @@ async fn stalled_handshakes_do_not_block_others() {
         silent.push(tokio::net::TcpStream::connect(&node.address).await.unwrap());
     }
     let edge = QueueTlsConnector::new(pki.node_tls(Role::Edge, "e"));
-    tokio::time::timeout(
-        CLIENT_CALL_TIMEOUT,
-        call_watch_topology(edge, &node.address),
-    )
-    .await
-    .unwrap()
-    .unwrap();
+    // Behind even one stalled handshake, this would exceed the client's connect timeout.
+    call_watch_topology(edge, &node.address).await.unwrap();
 }
 
 #[test]
