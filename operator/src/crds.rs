@@ -95,7 +95,11 @@ mod tests {
             match count.fetch_add(1, Ordering::Relaxed) {
                 0..3 => Err((
                     StatusCode::NOT_FOUND,
-                    json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound", "message": ""}).to_string(),
+                    json!({
+                        "kind": "Status", "status": "Failure", "code": 404,
+                        "reason": "NotFound", "message": "",
+                    })
+                    .to_string(),
                 )),
                 _ => Ok(none.to_string()),
             }

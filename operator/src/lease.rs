@@ -142,7 +142,10 @@ impl LeaderElection {
     ) -> Result<(), LeadershipLost> {
         loop {
             let step = tokio::select! {
-                step = tokio::time::timeout(LEASE_REQUEST_TIMEOUT, self.try_acquire_or_renew()) => step,
+                step = tokio::time::timeout(
+                    LEASE_REQUEST_TIMEOUT,
+                    self.try_acquire_or_renew(),
+                ) => step,
                 () = stop.cancelled() => break,
             };
             let problem = match step {

@@ -158,16 +158,26 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     };
     let recorder = Recorder::new(client.clone(), reporter);
     let work = async {
-        tokio::select! {
-                    () = stop.cancelled() => Ok(()),
-                    won = lease::wait_for_leadership(&mut leads) => if won {
-        let with = |index| ControllerContext::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
-                            controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
-        } else {
-        // The election ended before it was won. Its task reports the cause.
-        Ok(())
-        },
-                }
+        let won = tokio::select! {
+            () = stop.cancelled() => false,
+            won = lease::wait_for_leadership(&mut leads) => won,
+        };
+        if !won {
+            // If the election ended before it was won, its task reports the cause.
+            return Ok(());
+        }
+        let with = |index| {
+            ControllerContext::new(
+                client.clone(),
+                settings.node_image,
+                settings.node_architectures,
+                settings.test_clock,
+                recorder,
+                settings.state,
+                index,
+            )
+        };
+        controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
     };
     tokio::select! {
         outcome = work => outcome?,

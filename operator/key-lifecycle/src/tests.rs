@@ -459,15 +459,26 @@ struct RotationScenario {
 proptest! {
     #[test]
     fn rotation_never_interrupts_signing_or_removes_records_early(
-        pause in 600_i64..20_000, delay in 0_i64..(3 * DAY_SECONDS), silent in 0_u32..60, slow in 0_u32..60, seed: u64,
+        pause in 600_i64..20_000, delay in 0_i64..(3 * DAY_SECONDS),
+        silent in 0_u32..60, slow in 0_u32..60, seed: u64,
     ) {
-        let chance = RotationScenario { check_interval_seconds: pause, publish_delay_seconds: delay, no_response_percent: silent, unacknowledged_percent: slow };
+        let chance = RotationScenario {
+            check_interval_seconds: pause,
+            publish_delay_seconds: delay,
+            no_response_percent: silent,
+            unacknowledged_percent: slow,
+        };
         let mut random = seed | 1;
         let mut roll = |percent: u32| {
-            random ^= random << 13; random ^= random >> 7; random ^= random << 17;
+            random ^= random << 13;
+            random ^= random >> 7;
+            random ^= random << 17;
             random % 100 < u64::from(percent)
         };
-        let dkim = DkimSpec { rotate_after_days: 30, ..DkimSpec::default() };
+        let dkim = DkimSpec {
+            rotate_after_days: 30,
+            ..DkimSpec::default()
+        };
         let wish = desired_keys(&dkim);
         let mut keys: Vec<Key> = Vec::new();
         let mut signed = false;
@@ -477,12 +488,28 @@ proptest! {
         while now < 250 * DAY_SECONDS {
             let time = timestamp_from_seconds(now);
             for algorithm in algorithms_to_generate(&wish, &keys, time) {
-                let selector = resource::dkim::selector("pr", &(now / DAY_SECONDS).to_string(), algorithm, |name| keys.iter().any(|key| key.selector == name));
-                keys.push(Key { algorithm, selector, created: time, ..key_in_phase(KeyPhase::Pending) });
+                let selector = resource::dkim::selector(
+                    "pr",
+                    &(now / DAY_SECONDS).to_string(),
+                    algorithm,
+                    |name| keys.iter().any(|key| key.selector == name),
+                );
+                keys.push(Key {
+                    algorithm,
+                    selector,
+                    created: time,
+                    ..key_in_phase(KeyPhase::Pending)
+                });
             }
             for key in &mut keys {
                 let published = now >= key.created.as_second() + chance.publish_delay_seconds;
-                key.record = if roll(chance.no_response_percent) { DnsRecordStatus::Unknown } else if published { DnsRecordStatus::Present } else { DnsRecordStatus::Absent };
+                key.record = if roll(chance.no_response_percent) {
+                    DnsRecordStatus::Unknown
+                } else if published {
+                    DnsRecordStatus::Present
+                } else {
+                    DnsRecordStatus::Absent
+                };
                 key.acknowledged = !roll(chance.unacknowledged_percent);
             }
             let before = keys.clone();
@@ -494,27 +521,48 @@ proptest! {
                         if state.phase == KeyPhase::Active && key.state.phase != KeyPhase::Active {
                             prop_assert_eq!(key.record, DnsRecordStatus::Present);
                             prop_assert!(key.acknowledged);
-                            prop_assert!(elapsed_since(key.state.published_at.expect("it was"), time) >= PROPAGATION_DELAY_MIN);
+                            prop_assert!(
+                                elapsed_since(key.state.published_at.expect("it was"), time)
+                                    >= PROPAGATION_DELAY_MIN
+                            );
                         }
                         after.push(Key { state, ..key });
                     }
                     KeyTransition::Gone => {
-                        let last = last_signature.iter().find(|(selector, _)| *selector == key.selector);
+                        let last = last_signature
+                            .iter()
+                            .find(|(selector, _)| *selector == key.selector);
                         let quiet = last.map(|(_, last)| elapsed_since(*last, time));
-                        prop_assert!(quiet.is_none_or(|quiet| quiet >= from_days(14 + 30)), "{} went after {quiet:?}", key.selector);
+                        prop_assert!(
+                            quiet.is_none_or(|quiet| quiet >= from_days(14 + 30)),
+                            "{} went after {quiet:?}",
+                            key.selector
+                        );
                         retired += 1;
                     }
                 }
             }
             keys = after;
-            for key in keys.iter().filter(|key| key.state.phase == KeyPhase::Active) {
+            for key in keys
+                .iter()
+                .filter(|key| key.state.phase == KeyPhase::Active)
+            {
                 last_signature.retain(|(selector, _)| *selector != key.selector);
                 last_signature.push((key.selector.clone(), time));
             }
             for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
-                let of_kind = |keys: &[Key]| keys.iter().filter(|key| key.algorithm == algorithm && key.state.phase == KeyPhase::Active).count();
+                let of_kind = |keys: &[Key]| {
+                    keys.iter()
+                        .filter(|key| {
+                            key.algorithm == algorithm && key.state.phase == KeyPhase::Active
+                        })
+                        .count()
+                };
                 let signing = of_kind(&keys);
-                prop_assert!(of_kind(&before) == 0 || signing > 0, "nobody signs any more at {now}");
+                prop_assert!(
+                    of_kind(&before) == 0 || signing > 0,
+                    "nobody signs any more at {now}"
+                );
                 prop_assert!(signing <= 2, "{signing} sign at once");
                 signed |= signing > 0;
             }

@@ -252,7 +252,8 @@ fn set_domain_ready(
             "Ready",
             false,
             Reason::SecretUnreadable,
-            "the Secret for one of the domain's target servers or smart hosts is unusable; see the CredentialsReady condition",
+            "the Secret for one of the domain's target servers or smart \
+                 hosts is unusable; see the CredentialsReady condition",
         ),
         () => conditions.set("Ready", true, Reason::AsDeclared, IN_EFFECT_MESSAGE),
     }

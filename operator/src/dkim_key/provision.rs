@@ -271,7 +271,8 @@ fn secret_manifest(
         "metadata": {
             "name": name, "labels": key_object_labels(key_owner),
             "annotations": {
-                names::DKIM_DOMAIN_ANNOTATION: key_owner.domain.spec.domain, names::DKIM_SELECTOR_ANNOTATION: selector,
+                names::DKIM_DOMAIN_ANNOTATION: key_owner.domain.spec.domain,
+                names::DKIM_SELECTOR_ANNOTATION: selector,
                 names::DKIM_OWNER_UID_ANNOTATION: key_owner.domain.uid(),
                 names::DKIM_PHASE_ANNOTATION: KeyPhase::Pending,
             },
@@ -374,7 +375,8 @@ mod tests {
         let key: DkimKey = serde_json::from_value(json!({
             "apiVersion": resource::API_VERSION, "kind": "DkimKey", "metadata": {"name": "a-b-c"},
             "spec": {
-                "domainRef": {"name": "a-b"}, "domain": "b.example", "selector": "c", "algorithm": "Ed25519",
+                "domainRef": {"name": "a-b"}, "domain": "b.example", "selector": "c",
+                "algorithm": "Ed25519",
                 "secretName": "any", "source": "Imported",
             },
         }))

@@ -39,11 +39,16 @@ pub async fn apply_certificate(
     let certificates = certificates(client, &name.namespace);
     match ssa::apply(&certificates, ControllerId::EdgePool, &object).await {
         Ok(found) => not_ready_reason(&found.data, found.metadata.generation).map(|reason| {
-            format!("cert-manager has not issued a certificate for {hostname} ({reason}); see `kubectl describe certificate {secret}`")
+            format!(
+                "cert-manager has not issued a certificate for {hostname} \
+                 ({reason}); see `kubectl describe certificate {secret}`"
+            )
         }),
-        Err(kube::Error::Api(status)) if status.code == 404 => {
-            Some("tls.issuerRef is set, but cert-manager is not installed; install it, or specify a Secret in tls.secretNames instead".into())
-        }
+        Err(kube::Error::Api(status)) if status.code == 404 => Some(
+            "tls.issuerRef is set, but cert-manager is not installed; \
+                 install it, or specify a Secret in tls.secretNames instead"
+                .into(),
+        ),
         Err(error) => Some(format!("failed to apply Certificate {secret}: {error}")),
     }
 }

@@ -228,13 +228,16 @@ impl ClientAddressSource {
             ClientAddressSource::Stated(ClientAddress::ProxyProtocol) => (
                 Some(true),
                 Reason::AsDeclared,
-                "client IP addresses come from PROXY protocol headers sent by proxies in proxyProtocol.trustedNetworks".to_owned(),
+                "client IP addresses come from PROXY protocol headers sent \
+                     by proxies in proxyProtocol.trustedNetworks"
+                    .to_owned(),
             ),
             ClientAddressSource::Stated(ClientAddress::Unknown) => (
                 Some(false),
                 Reason::SourceAddressHidden,
                 "relaying by client IP address (networks) is disabled because clientAddress is \
-                 Unknown".to_owned(),
+                 Unknown"
+                    .to_owned(),
             ),
             ClientAddressSource::Replaced => (
                 Some(false),
@@ -247,12 +250,19 @@ impl ClientAddressSource {
             ClientAddressSource::Balancer(hidden) => (
                 Some(false),
                 Reason::SourceAddressHidden,
-                format!("relaying by client IP address (networks) is disabled: {} (docs/guides/client-addresses.md)", hidden.cause_and_remedy()),
+                format!(
+                    "relaying by client IP address (networks) is disabled: {} \
+                     (docs/guides/client-addresses.md)",
+                    hidden.cause_and_remedy()
+                ),
             ),
             ClientAddressSource::Missing => (
                 Some(false),
                 Reason::ClientAddressMissing,
-                format!("relaying by client IP address (networks) is disabled because spec.clientAddress is not set; {SET_CLIENT_ADDRESS_ADVICE}"),
+                format!(
+                    "relaying by client IP address (networks) is disabled \
+                     because spec.clientAddress is not set; {SET_CLIENT_ADDRESS_ADVICE}"
+                ),
             ),
             ClientAddressSource::Deferred => (
                 Some(false),

@@ -94,11 +94,18 @@ pub fn build_deployment(
         image,
         args,
         ports,
-        volumes: secrets.iter().enumerate().map(|(n, secret)| tls_volume(n, secret)).collect(),
+        volumes: secrets
+            .iter()
+            .enumerate()
+            .map(|(n, secret)| tls_volume(n, secret))
+            .collect(),
         mounts: secrets
             .iter()
             .enumerate()
-            .map(|(n, secret)| json!({"name": format!("tls-{n}"), "mountPath": format!("{SMTP_TLS_DIR}/{secret}"), "readOnly": true}))
+            .map(|(n, secret)| {
+                let path = format!("{SMTP_TLS_DIR}/{secret}");
+                json!({"name": format!("tls-{n}"), "mountPath": path, "readOnly": true})
+            })
             .collect(),
         drain_seconds: spec.drain_seconds,
         accept_seconds: spec.shutdown_accept_seconds(),
@@ -178,7 +185,10 @@ pub fn build_service(pool: &EdgePool, name: &PoolIdentity, exposure: ServiceExpo
         .listeners
         .iter()
         .map(|listener| {
-            let mut port = json!({"name": listener.name, "port": listener.port, "targetPort": listener.name, "protocol": "TCP"});
+            let mut port = json!({
+                "name": listener.name, "port": listener.port, "targetPort": listener.name,
+                "protocol": "TCP",
+            });
             // Ingress controllers and service meshes choose how to reach the pods by this field.
             if listener.protocol == ListenerProtocol::HTTP {
                 let is_https = listener.tls_mode() == TlsMode::Implicit;

@@ -118,7 +118,9 @@ pub fn disruption_budget(name: &PoolIdentity, owners: &Value, replicas: i32) -> 
     (replicas > 1).then(|| {
         json!({
             "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
-            "metadata": {"name": name.object_name(), "labels": name.labels(), "ownerReferences": owners},
+            "metadata": {
+                "name": name.object_name(), "labels": name.labels(), "ownerReferences": owners,
+            },
             "spec": {
                 "maxUnavailable": 1,
                 "selector": {"matchLabels": name.pod_selector_labels()},

@@ -91,7 +91,10 @@ pub fn disruption_budget(
     (members > 1).then(|| {
         json!({
             "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
-            "metadata": {"name": pool_name.object_name(), "labels": pool_name.labels(), "ownerReferences": ssa::owner_references(pool)},
+            "metadata": {
+                "name": pool_name.object_name(), "labels": pool_name.labels(),
+                "ownerReferences": ssa::owner_references(pool),
+            },
             "spec": {
                 "minAvailable": members - 1,
                 "selector": {"matchLabels": selector},

@@ -210,11 +210,10 @@ async fn stop_edges(
     let queue = names::queue_service_address(&name.pool, &name.namespace);
     let left = count_accepting_edges(&queue, &deployments, &pods);
     Ok((left > 0).then(|| match next {
-        None => format!(
-            "stopping {left} edge nodes that still accept mail for this queue"
-        ),
+        None => format!("stopping {left} edge nodes that still accept mail for this queue"),
         Some(next) => format!(
-            "{left} edge nodes still accept mail for this queue; waiting for them to be replaced by nodes that use QueuePool {next}"
+            "{left} edge nodes still accept mail for this queue; waiting \
+                 for them to be replaced by nodes that use QueuePool {next}"
         ),
     }))
 }

@@ -31,7 +31,8 @@ fn fault_sequences() -> impl Strategy<Value = Vec<Fault>> {
         1 => prop_oneof![Just(1_usize), Just(3), Just(5)].prop_map(Fault::Copies),
         1 => (0..4_u8).prop_map(Fault::Image),
         1 => (1..30_u8).prop_map(Fault::Unschedulable),
-        1 => (1..16_u8, any::<bool>()).prop_map(|(turns, control)| Fault::Leaderless(turns, control)),
+        1 => (1..16_u8, any::<bool>())
+            .prop_map(|(turns, control)| Fault::Leaderless(turns, control)),
     ];
     prop::collection::vec(one, 0..120)
 }

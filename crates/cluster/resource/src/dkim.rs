@@ -286,9 +286,18 @@ mod tests {
             prop_assume!(!a.is_empty() && !b.is_empty());
             for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
                 let (a, b) = (key(algorithm, &a), key(algorithm, &b));
-                prop_assert_eq!(a.compare_with_record(&a.to_txt_record()), RecordComparison::Same);
-                prop_assert_eq!(PublicKey::from_txt_record(&a.to_txt_record()), Some(a.clone()));
-                prop_assert_eq!(a.compare_with_record(&b.to_txt_record()) == RecordComparison::Same, a == b);
+                prop_assert_eq!(
+                    a.compare_with_record(&a.to_txt_record()),
+                    RecordComparison::Same
+                );
+                prop_assert_eq!(
+                    PublicKey::from_txt_record(&a.to_txt_record()),
+                    Some(a.clone())
+                );
+                prop_assert_eq!(
+                    a.compare_with_record(&b.to_txt_record()) == RecordComparison::Same,
+                    a == b
+                );
             }
         }
 
@@ -300,14 +309,26 @@ mod tests {
             let (mut inside, mut escaped) = (false, false);
             for byte in parts.bytes() {
                 match byte {
-                    _ if escaped => { escaped = false; strings.last_mut().expect("one").push(byte); }
+                    _ if escaped => {
+                        escaped = false;
+                        strings.last_mut().expect("one").push(byte);
+                    }
                     b'\\' => escaped = true,
-                    b'"' => { if inside { strings.push(Vec::new()); } inside = !inside; }
+                    b'"' => {
+                        if inside {
+                            strings.push(Vec::new());
+                        }
+                        inside = !inside;
+                    }
                     _ if inside => strings.last_mut().expect("one").push(byte),
                     _ => prop_assert_eq!(byte, b' '),
                 }
             }
-            prop_assert!(strings.iter().all(|string| string.len() <= TXT_STRING_BYTES_MAX));
+            prop_assert!(
+                strings
+                    .iter()
+                    .all(|string| string.len() <= TXT_STRING_BYTES_MAX)
+            );
             prop_assert_eq!(strings.concat(), text.into_bytes());
         }
     }

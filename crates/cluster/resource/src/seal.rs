@@ -464,30 +464,57 @@ mod tests {
         ) {
             let key = SealingKey::new("1", &secret);
             let sealed = key.seal(dkim_key_context(&domain, &selector), &content);
-            prop_assert_eq!(&sealed, &SealingKey::new("1", &secret).seal(dkim_key_context(&domain, &selector), &content));
+            prop_assert_eq!(
+                &sealed,
+                &SealingKey::new("1", &secret).seal(dkim_key_context(&domain, &selector), &content)
+            );
             let keys = SealingKeys::new(vec![SealingKey::new("0", &other), key.clone()]);
-            prop_assert_eq!(keys.open(dkim_key_context(&domain, &selector), &sealed), Ok(content.clone()));
+            prop_assert_eq!(
+                keys.open(dkim_key_context(&domain, &selector), &sealed),
+                Ok(content.clone())
+            );
             prop_assert_eq!(keys.newest().map(SealingKey::id), Some("1"));
 
             let refused = Err(DecryptError::Refused("1".into()));
-            prop_assert_eq!(&keys.open(dkim_key_context(&wrong, &selector), &sealed), &refused);
-            prop_assert_eq!(&keys.open(dkim_key_context(&domain, &wrong), &sealed), &refused);
+            prop_assert_eq!(
+                &keys.open(dkim_key_context(&wrong, &selector), &sealed),
+                &refused
+            );
+            prop_assert_eq!(
+                &keys.open(dkim_key_context(&domain, &wrong), &sealed),
+                &refused
+            );
             let elsewhere = SealContext::for_dkim_key(&[8; 16], &domain, &selector);
             prop_assert_eq!(&keys.open(elsewhere, &sealed), &refused);
             let mut changed = sealed.sealed.to_vec();
             changed[bit / 8 % sealed.sealed.len()] ^= 1 << (bit % 8);
-            let changed = SealedSecret { sealed: changed.into(), ..sealed.clone() };
-            prop_assert_eq!(&keys.open(dkim_key_context(&domain, &selector), &changed), &refused);
+            let changed = SealedSecret {
+                sealed: changed.into(),
+                ..sealed.clone()
+            };
+            prop_assert_eq!(
+                &keys.open(dkim_key_context(&domain, &selector), &changed),
+                &refused
+            );
             if other != secret {
                 let strangers = SealingKeys::new(vec![SealingKey::new("1", &other)]);
-                prop_assert_eq!(&strangers.open(dkim_key_context(&domain, &selector), &sealed), &refused);
+                prop_assert_eq!(
+                    &strangers.open(dkim_key_context(&domain, &selector), &sealed),
+                    &refused
+                );
             }
             let nobody = SealingKeys::default();
-            prop_assert_eq!(nobody.open(dkim_key_context(&domain, &selector), &sealed), Err(DecryptError::UnknownKey("1".into())));
+            prop_assert_eq!(
+                nobody.open(dkim_key_context(&domain, &selector), &sealed),
+                Err(DecryptError::UnknownKey("1".into()))
+            );
 
             let mut more = content.clone();
             more.push(0);
-            prop_assert_ne!(key.seal(dkim_key_context(&domain, &selector), &more).nonce, sealed.nonce.clone());
+            prop_assert_ne!(
+                key.seal(dkim_key_context(&domain, &selector), &more).nonce,
+                sealed.nonce.clone()
+            );
         }
     }
 }

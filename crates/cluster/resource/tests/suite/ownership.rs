@@ -190,9 +190,14 @@ fn challenge_depends_on_cluster_namespace_and_domain() {
 proptest! {
     #[test]
     fn one_claim_per_domain_wins_regardless_of_order(
-        claims in prop::collection::vec((0usize..3, 0usize..4, 0i64..3, 0usize..3, any::<bool>(), any::<bool>()), 1..12),
+        claims in prop::collection::vec(
+            (0usize..3, 0usize..4, 0i64..3, 0usize..3, any::<bool>(), any::<bool>()),
+            1..12,
+        ),
         from in prop_oneof![Just(NamespacesFrom::Same), Just(NamespacesFrom::All)],
-        ownership in prop_oneof![Just(None), Just(Some(DomainOwnership::DNS)), Just(Some(DomainOwnership::Trust))],
+        ownership in prop_oneof![
+            Just(None), Just(Some(DomainOwnership::DNS)), Just(Some(DomainOwnership::Trust)),
+        ],
         seed in any::<u64>(),
     ) {
         const NAMESPACES: [&str; 3] = ["mail", "a", "b"];
@@ -200,36 +205,78 @@ proptest! {
         const CLAIMED_DOMAINS: [&str; 3] = ["a.example", "b.example", "A.example"];
         let access = access_policy(from, ownership);
         let mut seen = BTreeSet::new();
-        let mut all: Vec<TestDomainClaim> = claims.into_iter()
+        let mut all: Vec<TestDomainClaim> = claims
+            .into_iter()
             .filter(|(namespace, name, ..)| seen.insert((*namespace, *name)))
             .map(|(namespace, name, created, of, outside, proven)| {
-                let networks: &[&str] = if outside { &["192.0.2.0/24"] } else { &["10.2.0.0/16"] };
-                TestDomainClaim { proven, ..unverified_domain_claim(NAMESPACES[namespace], RESOURCE_NAMES[name], created, relay_domain_spec(CLAIMED_DOMAINS[of], networks)) }
-            }).collect();
+                let networks: &[&str] = if outside {
+                    &["192.0.2.0/24"]
+                } else {
+                    &["10.2.0.0/16"]
+                };
+                TestDomainClaim {
+                    proven,
+                    ..unverified_domain_claim(
+                        NAMESPACES[namespace],
+                        RESOURCE_NAMES[name],
+                        created,
+                        relay_domain_spec(CLAIMED_DOMAINS[of], networks),
+                    )
+                }
+            })
+            .collect();
         let answers = resolve_domain_ownership(&access, &all);
         let mut holders = BTreeMap::new();
         for (one, answer) in all.iter().zip(&answers) {
             let name = one.spec.domain.to_ascii_lowercase();
             if answer.is_ok() {
-                prop_assert!(holders.insert(name, (one.created, one.namespace, one.name)).is_none(), "two hold one name");
+                prop_assert!(
+                    holders
+                        .insert(name, (one.created, one.namespace, one.name))
+                        .is_none(),
+                    "two hold one name"
+                );
                 prop_assert!(from == NamespacesFrom::All || one.namespace == "mail");
-                prop_assert!(access.effective_domain_ownership() == DomainOwnership::Trust || one.proven);
-                prop_assert!(!one.spec.outbound.as_ref().unwrap().networks.contains(&"192.0.2.0/24".to_owned()));
+                prop_assert!(
+                    access.effective_domain_ownership() == DomainOwnership::Trust || one.proven
+                );
+                prop_assert!(
+                    !one.spec
+                        .outbound
+                        .as_ref()
+                        .unwrap()
+                        .networks
+                        .contains(&"192.0.2.0/24".to_owned())
+                );
             }
         }
         // A claim rejected for a conflict must be newer than the claim that holds the domain, even
         // if the holder's networks are invalid.
         for (one, answer) in all.iter().zip(&answers) {
             if let Err(DomainClaimRejection::DomainConflict { holder, .. }) = answer {
-                let other = all.iter().find(|other| format!("{}/{}", other.namespace, other.name) == *holder).unwrap();
-                prop_assert!((other.created, other.namespace, other.name) < (one.created, one.namespace, one.name));
+                let other = all
+                    .iter()
+                    .find(|other| format!("{}/{}", other.namespace, other.name) == *holder)
+                    .unwrap();
+                prop_assert!(
+                    (other.created, other.namespace, other.name)
+                        < (one.created, one.namespace, one.name)
+                );
             }
         }
-        let before: BTreeMap<_, _> = all.iter().zip(&answers).map(|(one, answer)| ((one.namespace, one.name), answer.clone())).collect();
+        let before: BTreeMap<_, _> = all
+            .iter()
+            .zip(&answers)
+            .map(|(one, answer)| ((one.namespace, one.name), answer.clone()))
+            .collect();
         let length = all.len();
         all.rotate_left(seed as usize % length);
         all.swap(0, seed as usize / 7 % length);
-        let after: BTreeMap<_, _> = all.iter().zip(resolve_domain_ownership(&access, &all)).map(|(one, answer)| ((one.namespace, one.name), answer)).collect();
+        let after: BTreeMap<_, _> = all
+            .iter()
+            .zip(resolve_domain_ownership(&access, &all))
+            .map(|(one, answer)| ((one.namespace, one.name), answer))
+            .collect();
         prop_assert_eq!(before, after);
     }
 }

@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 /// Compiles resources that are given as kind, namespace and spec.
 fn compile_resources(all: &[(&str, &str, Value)]) -> Result<CompiledResources, String> {
     let files = all.iter().enumerate().map(|(n, (kind, namespace, spec))| {
-        let text = format!("apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: r{n}, namespace: {namespace}}}\nspec: {spec}\n");
+        let text = format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: \
+             {{name: r{n}, namespace: {namespace}}}\nspec: {spec}\n"
+        );
         (format!("{n}.yaml"), text)
     });
     compile_dir(files.collect()).map_err(|invalid| invalid.to_string())

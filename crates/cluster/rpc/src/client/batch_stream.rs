@@ -276,7 +276,9 @@ impl<K: BatchStreamKind> BatchStreamTask<K> {
         let reason = loop {
             tokio::select! {
                 answer = answers.next() => match answer {
-                    Some(Ok(answers)) => dispatch_responses(&self.shared, K::unpack_responses(answers)),
+                    Some(Ok(answers)) => {
+                        dispatch_responses(&self.shared, K::unpack_responses(answers));
+                    }
                     None => break "the queue node closed the connection".to_owned(),
                     Some(Err(status)) => break describe_status(&status),
                 },

@@ -333,7 +333,9 @@ async fn watch_topology_on_node(
     let started = Instant::now();
     loop {
         let received = tokio::select! {
-            received = tokio::time::timeout(TOPOLOGY_HEARTBEAT_TIMEOUT, stream.message()) => received,
+            received = tokio::time::timeout(TOPOLOGY_HEARTBEAT_TIMEOUT, stream.message()) => {
+                received
+            }
             () = switch_node.notified(), if started.elapsed() > MIN_WATCH_DURATION => {
                 return "this queue node's list of shard leaders may be out of date, because \
                  requests to those leaders are failing".into();

@@ -211,7 +211,8 @@ impl NodeTls {
             Err(_) if previous_error.is_some() && previous_error == last_check.read_error => {}
             Ok(new) if new.identity.cluster != self.current_material().identity.cluster => {
                 tracing::error!(
-                    dir = %self.dir.display(), found = %new.identity, running = %self.current_material().identity,
+                    dir = %self.dir.display(), found = %new.identity,
+                    running = %self.current_material().identity,
                     "the new node certificate belongs to a different cluster; keeping the \
                      previous certificate"
                 );

@@ -155,8 +155,9 @@ impl TestCluster {
     }
 
     pub(super) fn is_proposal_committed(&self, ticket: u64) -> bool {
-        let hit = |event: &(usize, GroupAction)| matches!(event.1, GroupAction::CommittedEntry { ticket: t, .. } if t == ticket);
-        self.events.iter().any(hit)
+        self.events.iter().any(|(_, action)| {
+            matches!(action, GroupAction::CommittedEntry { ticket: t, .. } if *t == ticket)
+        })
     }
 }
 

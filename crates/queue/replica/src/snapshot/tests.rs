@@ -59,7 +59,9 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_noticed(records in records(), at: prop::sample::Index, bit in 0..8_u8) {
+    fn a_flipped_bit_anywhere_is_noticed(
+        records in records(), at: prop::sample::Index, bit in 0..8_u8,
+    ) {
         let mut encoded = encode(7, &records);
         let at = at.index(encoded.len());
         encoded[at] ^= 1_u8 << bit;

@@ -72,15 +72,28 @@ pub fn encode_relay_domain(
     }
     let inbound = spec.inbound.as_ref().map(|inbound| {
         if inbound.recipients.mode == RecipientsMode::CallForward && inbound.targets.is_empty() {
-            let text = "CallForward requires at least one target; list the domain's mail servers in `targets`";
+            let text = "CallForward requires at least one target; list the domain's \
+                 mail servers in `targets`";
             check.add_error("spec.inbound.recipients.mode", text);
         }
         let mut targets = Vec::new();
-        for (n, one) in check.enumerate_with_max_len("spec.inbound.targets", INBOUND_TARGETS_MAX, &inbound.targets) {
+        for (n, one) in check.enumerate_with_max_len(
+            "spec.inbound.targets",
+            INBOUND_TARGETS_MAX,
+            &inbound.targets,
+        ) {
             let field = format!("spec.inbound.targets[{n}]");
-            if let Some(target) = check.ok_or_record(&field, parse_target(one, resource_id.namespace, source)) {
+            if let Some(target) =
+                check.ok_or_record(&field, parse_target(one, resource_id.namespace, source))
+            {
                 let secret = one.ca_secret_name.as_deref();
-                let ca = parse_ca_secret_name(&mut check, &field, resource_id.namespace, secret, target.tls);
+                let ca = parse_ca_secret_name(
+                    &mut check,
+                    &field,
+                    resource_id.namespace,
+                    secret,
+                    target.tls,
+                );
                 targets.push(Target { ca, ..target });
             }
         }
@@ -94,7 +107,11 @@ pub fn encode_relay_domain(
                 spec.declared_aliases().is_some(),
             ),
             verification: inbound.verification.to_wire_number(),
-            archive: encode_archive(&mut check, "spec.inbound.archive", inbound.archive.as_deref()),
+            archive: encode_archive(
+                &mut check,
+                "spec.inbound.archive",
+                inbound.archive.as_deref(),
+            ),
             forwarding: encode_forwarding(spec, inbound),
         }
     });

@@ -244,12 +244,42 @@ proptest! {
         check_key_encoding(a.item, b.item)?;
         check_key_encoding(a.item.message, b.item.message)?;
         check_key_encoding(a.destination.clone(), b.destination.clone())?;
-        check_key_encoding((LeaseSessionId(a.minute), a.item), (LeaseSessionId(b.minute), b.item))?;
+        check_key_encoding(
+            (LeaseSessionId(a.minute), a.item),
+            (LeaseSessionId(b.minute), b.item),
+        )?;
         check_key_encoding(LeaseSessionId(a.minute), LeaseSessionId(b.minute))?;
         check_key_encoding(a.minute, b.minute)?;
-        check_key_encoding(TimerKey { at: a.due, item: a.item }, TimerKey { at: b.due, item: b.item })?;
-        check_key_encoding(DedupeExpiryKey { at: a.due, message: a.item.message }, DedupeExpiryKey { at: b.due, message: b.item.message })?;
-        check_key_encoding(RecipientId { item: a.item, number: n[0] }, RecipientId { item: b.item, number: n[1] })?;
+        check_key_encoding(
+            TimerKey {
+                at: a.due,
+                item: a.item,
+            },
+            TimerKey {
+                at: b.due,
+                item: b.item,
+            },
+        )?;
+        check_key_encoding(
+            DedupeExpiryKey {
+                at: a.due,
+                message: a.item.message,
+            },
+            DedupeExpiryKey {
+                at: b.due,
+                message: b.item.message,
+            },
+        )?;
+        check_key_encoding(
+            RecipientId {
+                item: a.item,
+                number: n[0],
+            },
+            RecipientId {
+                item: b.item,
+                number: n[1],
+            },
+        )?;
         check_key_encoding((a.item.message, n[0]), (b.item.message, n[1]))?;
         let keys = n.map(|n| queue::IdempotencyKey([n as u8; 32]));
         check_key_encoding((a.due, keys[0]), (b.due, keys[1]))?;
@@ -258,35 +288,95 @@ proptest! {
 
     #[test]
     fn due_keys_of_one_minute_and_class_differ_in_the_rest(a in due(), b in due()) {
-        check_key_encoding(a.clone(), DueIndexKey { minute: a.minute, class: a.class.clone(), ..b.clone() })?;
-        check_key_encoding(a.clone(), DueIndexKey { minute: a.minute, class: a.class.clone(), destination: a.destination.clone(), ..b })?;
+        check_key_encoding(
+            a.clone(),
+            DueIndexKey {
+                minute: a.minute,
+                class: a.class.clone(),
+                ..b.clone()
+            },
+        )?;
+        check_key_encoding(
+            a.clone(),
+            DueIndexKey {
+                minute: a.minute,
+                class: a.class.clone(),
+                destination: a.destination.clone(),
+                ..b
+            },
+        )?;
     }
 
     #[test]
     fn rows_round_trip(
-        message in message(), item in arb_item_row(), address in text(), result in option::of(result()), chunks in arb_extents(),
+        message in message(), item in arb_item_row(), address in text(),
+        result in option::of(result()), chunks in arb_extents(),
         n in any::<[u64; 3]>(), small in any::<([u8; 16], u128)>(), ending in ending(),
     ) {
         let at = Timestamp(n[2]);
         check_round_trip(message)?;
         check_round_trip(item)?;
-        check_round_trip(LeaseSession { node: address.clone(), incarnation: small.0, sequence: 3, boot_id: "b".into(), opened: at })?;
+        check_round_trip(LeaseSession {
+            node: address.clone(),
+            incarnation: small.0,
+            sequence: 3,
+            boot_id: "b".into(),
+            opened: at,
+        })?;
         let dsn = small.0[0].is_multiple_of(2).then(|| {
             let notify = DsnNotifyFlags::from_bits(small.0[1] % 9);
-            Arc::new(RecipientDsnParams { notify, original: address.to_string() })
+            Arc::new(RecipientDsnParams {
+                notify,
+                original: address.to_string(),
+            })
         });
         let unreported = small.0[2].is_multiple_of(2).then_some(at);
         let original_address = small.0[3].is_multiple_of(2).then(|| address.clone());
         check_round_trip(queue::AnnotationPart((*address).into()))?;
-        check_round_trip(Recipient { address, result, dsn, unreported_since: unreported, original_address })?;
-        check_round_trip(LeasedItemRow { token: LeaseToken(n[0]), deadline: at })?;
-        check_round_trip(DestinationItemCounts { waiting: n[0], leased: n[1], held: n[2] })?;
-        check_round_trip(DedupeRecord { digest: Digest(small.0), expires_at: at, outcome: ending })?;
-        check_round_trip(ChunkedUpload { chunks, bytes: n[0], last_chunk_at: at })?;
+        check_round_trip(Recipient {
+            address,
+            result,
+            dsn,
+            unreported_since: unreported,
+            original_address,
+        })?;
+        check_round_trip(LeasedItemRow {
+            token: LeaseToken(n[0]),
+            deadline: at,
+        })?;
+        check_round_trip(DestinationItemCounts {
+            waiting: n[0],
+            leased: n[1],
+            held: n[2],
+        })?;
+        check_round_trip(DedupeRecord {
+            digest: Digest(small.0),
+            expires_at: at,
+            outcome: ending,
+        })?;
+        check_round_trip(ChunkedUpload {
+            chunks,
+            bytes: n[0],
+            last_chunk_at: at,
+        })?;
         let (time, sweep_from) = (Timestamp(n[0]), Ulid::from_bytes(small.1.to_be_bytes()));
-        check_round_trip(ShardState { time, bytes: n[1], held: n[2], dedupe_cleanup_from: sweep_from, dedupe_cleanup_at: at, ..ShardState::default() })?;
-        check_round_trip(ShardState { next_key_expiry: Some(at), ..ShardState::default() })?;
-        check_round_trip(queue::IdempotencyRecord { message: sweep_from, request_digest: [small.0[4]; 32], expires: at })?;
+        check_round_trip(ShardState {
+            time,
+            bytes: n[1],
+            held: n[2],
+            dedupe_cleanup_from: sweep_from,
+            dedupe_cleanup_at: at,
+            ..ShardState::default()
+        })?;
+        check_round_trip(ShardState {
+            next_key_expiry: Some(at),
+            ..ShardState::default()
+        })?;
+        check_round_trip(queue::IdempotencyRecord {
+            message: sweep_from,
+            request_digest: [small.0[4]; 32],
+            expires: at,
+        })?;
         check_round_trip(())?;
     }
 

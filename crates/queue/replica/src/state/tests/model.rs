@@ -52,7 +52,8 @@ fn step() -> impl Strategy<Value = StoreTestStep> {
         8 => (m.clone(), i.clone(), verdict).prop_map(|(m, n, v)| StoreTestStep::Settle(m, n, v)),
         1 => i.clone().prop_map(StoreTestStep::ExpireSession),
         3 => (action, m, i).prop_map(|(a, m, n)| StoreTestStep::Admin(a, m, n)),
-        2 => prop_oneof![Just(1000_u32), Just(2_000_000), Just(50_000_000)].prop_map(StoreTestStep::Wait),
+        2 => prop_oneof![Just(1000_u32), Just(2_000_000), Just(50_000_000)]
+            .prop_map(StoreTestStep::Wait),
         3 => Just(StoreTestStep::Freeze),
         3 => Just(StoreTestStep::Flush),
         1 => Just(StoreTestStep::Crash),
@@ -339,14 +340,22 @@ proptest! {
                 StoreTestStep::Freeze if frozen.is_none() => frozen = test_store.prepare_flush(),
                 StoreTestStep::Freeze => {}
                 StoreTestStep::Flush => match frozen.take() {
-                    Some(flush) => { test_store.run_flush(flush); }
-                    None => { test_store.flush(); }
+                    Some(flush) => {
+                        test_store.run_flush(flush);
+                    }
+                    None => {
+                        test_store.flush();
+                    }
                 },
                 StoreTestStep::Crash => {
-                    let durable = [1, 2].map(|group| test_store.store().durable_applied_index(group));
+                    let durable =
+                        [1, 2].map(|group| test_store.store().durable_applied_index(group));
                     frozen = None;
                     test_store.crash_and_reopen();
-                    prop_assert_eq!([0, 1].map(|n: usize| test_store.groups[n].applied().0), durable);
+                    prop_assert_eq!(
+                        [0, 1].map(|n: usize| test_store.groups[n].applied().0),
+                        durable
+                    );
                     for (history, group) in histories.iter().zip(&mut test_store.groups) {
                         history.replay_unapplied_entries(group);
                     }

@@ -15,8 +15,10 @@ const CACHE_SLOTS: usize = 512;
 const INTERNED_BYTES_MAX: usize = 64;
 
 thread_local! {
-    static INTERNED_STRINGS: RefCell<Vec<Option<Arc<str>>>> = RefCell::new(vec![None; CACHE_SLOTS]);
-    static INTERNED_DESTINATIONS: RefCell<Vec<Option<Destination>>> = RefCell::new(vec![None; CACHE_SLOTS]);
+    static INTERNED_STRINGS: RefCell<Vec<Option<Arc<str>>>> =
+        RefCell::new(vec![None; CACHE_SLOTS]);
+    static INTERNED_DESTINATIONS: RefCell<Vec<Option<Destination>>> =
+        RefCell::new(vec![None; CACHE_SLOTS]);
 }
 
 /// Returns a shared copy of `text` from a direct-mapped cache. A colliding string replaces the

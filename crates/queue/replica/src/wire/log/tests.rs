@@ -362,7 +362,9 @@ proptest! {
     }
 
     #[test]
-    fn clock_offset_round_trips_without_changing_entry(offset in any::<i64>(), command in command()) {
+    fn clock_offset_round_trips_without_changing_entry(
+        offset in any::<i64>(), command in command(),
+    ) {
         let facts = LogEntry { time: Timestamp(1), command };
         let context = encode_with_offset(&facts, offset);
         prop_assert_eq!(carries_mail(&context), carries_mail(&encode(&facts)));
