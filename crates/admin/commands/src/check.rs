@@ -1,25 +1,19 @@
 //! `postroad check`: validates and summarizes a resource directory before nodes use it.
 
-mod filters;
-mod logins;
-pub(super) mod pools;
 mod preview;
-pub(super) mod restrictions;
-pub(super) mod rewriting;
-pub(super) mod sinks;
-mod summary;
 
 use std::path::Path;
 
 use config::SecretReader;
-use resource::dkim::PublicKey;
-use resource::{Catalog, CompiledResources, DkimKeyFile, HostnameCandidates};
+use resource::{Catalog, CompiledResources, HostnameCandidates};
 use settings::{Check, Output};
 use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 
 use crate::account::missing_http_listener_warning;
+use crate::summary::directory::{self, SigningKeyInfo};
+use crate::summary::rewriting;
 
 /// Compiles the directory and prints a summary with warnings, or the outcome for one message.
 pub fn run(settings: Check) -> Result<(), Failure> {
@@ -36,9 +30,9 @@ pub fn run(settings: Check) -> Result<(), Failure> {
     notes.extend(secrets.faults.into_iter().chain(secrets.alias_warnings));
     let (signing, warnings) = collect_keys_and_warnings(&settings.files, &compiled, notes);
     match settings.output {
-        Output::Json => print_json(&summary::summary_json(&compiled, &signing, &warnings)),
+        Output::Json => print_json(&directory::summary_json(&compiled, &signing, &warnings)),
         Output::Table => {
-            for line in summary::summary_lines(&compiled, &signing) {
+            for line in directory::summary_lines(&compiled, &signing) {
                 println!("{}", sanitize_for_terminal(&line));
             }
             for warning in warnings {
@@ -47,12 +41,6 @@ pub fn run(settings: Check) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// A DKIM signing key with the public key that its DNS record must contain.
-struct SigningKeyInfo<'a> {
-    key: &'a DkimKeyFile,
-    public: PublicKey,
 }
 
 /// Returns the signing keys, and warnings about settings that are valid but probably unintended.
@@ -231,7 +219,7 @@ mod tests {
         std::fs::write(&file, key).unwrap();
         let (compiled, notes) = config::compile_dir(dir.path()).unwrap();
         let (signing, _) = collect_keys_and_warnings(dir.path(), &compiled, notes);
-        let lines = summary::summary_lines(&compiled, &signing).join("\n");
+        let lines = directory::summary_lines(&compiled, &signing).join("\n");
         let record = "s1._domainkey.a.example must be: v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
         assert!(lines.contains(record), "{lines}");
     }

@@ -1,7 +1,5 @@
 //! `postroad get`: lists the config documents stored in the queue.
 
-mod summary;
-
 use std::collections::BTreeMap;
 
 use admin_client::connect;
@@ -17,6 +15,7 @@ use terminal::out::print_json;
 use terminal::table::{sanitize_for_terminal, table};
 
 use crate::config::{short_hash, warn_about_local_config};
+use crate::summary::document::{ENCRYPTED_SUMMARY, SignedDomains, summarize_document};
 
 /// The kinds of config documents that the queue stores.
 const DOCUMENT_KINDS: [&str; 9] = [
@@ -104,10 +103,10 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
         read_document_bodies(&client).await?
     };
     let all = view.documents.iter().map(|one| one.key.as_str());
-    let signed = summary::SignedDomains::from_documents(all, &bodies);
+    let signed = SignedDomains::from_documents(all, &bodies);
     let shown = found.iter().map(|one| {
         let body = bodies.get(&one.key);
-        let summarize = |body: &Bytes| summary::summarize_document(&one.key, body, &signed);
+        let summarize = |body: &Bytes| summarize_document(&one.key, body, &signed);
         (*one, body.map_or(Value::Null, summarize))
     });
     match settings.output {
@@ -153,7 +152,7 @@ fn explain_empty_config(view: &ConfigView) {
 
 fn document_table_row(one: &ConfigListed, body: &Value) -> Vec<String> {
     let summary = match body {
-        Value::Null => summary::ENCRYPTED_SUMMARY.to_owned(),
+        Value::Null => ENCRYPTED_SUMMARY.to_owned(),
         body => sanitize_for_terminal(body["says"].as_str().unwrap_or_default()),
     };
     vec![

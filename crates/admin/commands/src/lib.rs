@@ -35,6 +35,7 @@ mod sink;
 mod smtp_connect;
 mod spool;
 mod status;
+mod summary;
 mod suppress;
 mod suppress_file;
 mod upgrade;

@@ -193,11 +193,6 @@ impl PacingConfig {
         &self.reply_rules
     }
 
-    /// The hostname suffixes and IP addresses to which no envelope is sent ahead, or `*`.
-    pub fn send_ahead_exceptions(&self) -> &[String] {
-        &self.send_ahead_exceptions
-    }
-
     /// Returns whether the next hop with this name (lower case) and address may get an envelope
     /// before it has answered the previous message.
     pub fn allows_sending_ahead(&self, host: &str, address: IpAddr) -> bool {

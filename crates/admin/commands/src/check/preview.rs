@@ -16,7 +16,7 @@ use terminal::Failure;
 use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 
-use super::summary::describe_route;
+use crate::summary::next_hop::describe_route;
 
 /// The outcome for one message. This is also the JSON output.
 #[derive(Debug, Serialize)]

@@ -75,10 +75,13 @@ impl<S> Hash for Additions<S> {
 
 /// Returns the added fields that a document sets, in the shape of its spec.
 pub fn additions_in_document(kind: DocumentKind, body: &[u8]) -> Option<Value> {
-    if matches!(kind, DocumentKind::EdgePool | DocumentKind::DeliveryPool) {
-        return select(added_fields(kind), &serde_json::from_slice(body).ok()?);
+    match kind {
+        DocumentKind::AddressTable => None,
+        DocumentKind::EdgePool | DocumentKind::DeliveryPool => {
+            select(added_fields(kind), &serde_json::from_slice(body).ok()?)
+        }
+        _ => serde_json::from_str(&AdditionsBody::decode(body).ok()?.additions).ok(),
     }
-    serde_json::from_str(&AdditionsBody::decode(body).ok()?.additions).ok()
 }
 
 pub(super) fn added_fields(kind: DocumentKind) -> impl Iterator<Item = &'static Field> {

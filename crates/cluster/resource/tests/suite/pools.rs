@@ -235,5 +235,6 @@ fn the_operator_passes_the_postmaster_on_in_the_cluster_document() {
     assert_eq!(store.apply_changes([(document.key, document.body)], []), []);
     let catalog = store.build_catalog(&Catalog::default());
     assert_eq!(catalog.postmaster(), Some("ops@shop.example"));
-    assert_eq!(catalog.rate_limit_settings().send_ahead_exceptions(), ["*"]);
+    let pacing = catalog.rate_limit_settings();
+    assert!(!pacing.allows_sending_ahead("mx.test", [192, 0, 2, 1].into()));
 }

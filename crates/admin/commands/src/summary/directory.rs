@@ -3,20 +3,29 @@
 use std::collections::BTreeMap;
 
 use admin_client::senders;
-use resource::dkim::dns_record_name;
+use resource::dkim::{PublicKey, dns_record_name};
 use resource::pacing::{PacingConfig, SharedLimits};
 use resource::{
-    Catalog, CompiledResources, Dane, DeliverySettings, EdgeSettings, MATCH_ALL_WILDCARD, MtaSts,
-    Route, Target, TlsPolicy, Verification,
+    AuthUse, Catalog, CompiledResources, Dane, DeliverySettings, DkimKeyFile, EdgeSettings,
+    ListenerSettings, MATCH_ALL_WILDCARD, MtaSts, ResourceSettings, Route, TlsMode, Verification,
+    additions_in_document,
 };
 use serde_json::{Value, json};
 use terminal::table::{format_size, format_time_span};
 
-use super::{SigningKeyInfo, filters, logins, pools, restrictions, rewriting, sinks};
-use crate::reputation;
+use super::next_hop::{describe_route, describe_smart_hosts};
+use super::{
+    account, cluster, describe_additions, filters, merge, pools, rewriting, sinks, to_strings,
+};
+
+/// A DKIM signing key with the public key that its DNS record must contain.
+pub struct SigningKeyInfo<'a> {
+    pub key: &'a DkimKeyFile,
+    pub public: PublicKey,
+}
 
 /// A domain that is never declared, used to look up the default route.
-pub(super) const UNDECLARED_DOMAIN: &str = "other.invalid";
+const UNDECLARED_DOMAIN: &str = "other.invalid";
 
 /// Returns the summary as JSON.
 pub fn summary_json(
@@ -32,24 +41,25 @@ pub fn summary_json(
                 "tenant": &*principal.tenant, "class": &*principal.class })
         });
     let receivers = catalog.inbound_domains().map(|(domain, inbound)| {
-        json!({ "domain": domain, "tenant": &*inbound.tenant, "next_hop": describe_next_hop(&catalog, domain),
+        json!({ "domain": domain, "tenant": &*inbound.tenant,
+                "next_hop": describe_next_hop(&catalog, domain),
                 "verification": inbound.verification })
     });
     let keys = signing.iter().map(|one| {
         let (domain, selector) = (&one.key.domain, &one.key.selector);
-        json!({ "domain": domain, "selector": selector, "record_name": dns_record_name(selector, domain),
+        json!({ "domain": domain, "selector": selector,
+                "record_name": dns_record_name(selector, domain),
                 "record": one.public.to_txt_record() })
     });
-    let domain_routes = logins::domain_smart_hosts(compiled, &catalog).into_iter();
+    let domain_routes = domain_smart_hosts(compiled, &catalog).into_iter();
     let domain_routes =
         domain_routes.map(|(domain, route)| json!({ "domain": domain, "next_hop": route }));
     let retry = catalog.retry_schedule();
-    let (events, suppression) = (
-        catalog.event_history_settings(),
-        catalog.suppression_settings(),
-    );
-    let events = json!({ "days": events.days, "max_share": events.max_share_percent });
-    let suppression = json!({ "automatic": suppression.automatic, "days": suppression.days });
+    let accounts = catalog.accounts().map(|it| {
+        let limits = account::hourly_limits_json(it.messages_per_hour, it.recipients_per_hour);
+        let names = json!({ "tenant": &*it.tenant, "class": &*it.class });
+        merge(merge(account::account_json(it), limits), names)
+    });
     let sinks: Vec<Value> = catalog
         .event_sinks()
         .map(|sink| sinks::to_json(sink))
@@ -65,40 +75,94 @@ pub fn summary_json(
         .unsubscribe_domains()
         .map(|(domain, it)| (domain, json!({ "url": it.url, "classes": it.classes })))
         .collect();
-    let cluster = restrictions::cluster_settings(compiled);
-    json!({
-        "only_to": cluster.declared_only_to(), "redirect_to": restrictions::redirect_address(&cluster),
-        "catch": restrictions::catch_inbox_json(&cluster),
-        "inbound_domains": catalog.domain_and_network_counts().0, "receivers": receivers.collect::<Vec<_>>(),
-        "senders": senders.collect::<Vec<_>>(), "warnings": warnings,
+    let edge = compiled.edge.as_ref();
+    let delivery = compiled.delivery.as_ref();
+    let own = json!({
+        "inbound_domains": catalog.domain_and_network_counts().0,
+        "receivers": receivers.collect::<Vec<_>>(),
+        "senders": senders.collect::<Vec<_>>(),
+        "warnings": warnings,
         "rewriting": BTreeMap::from_iter(rewriting::summaries(compiled)),
         "other_domains": describe_next_hop(&catalog, UNDECLARED_DOMAIN),
         "smart_hosts_of_domains": domain_routes.collect::<Vec<_>>(),
-        "accounts": catalog.accounts().map(|account| logins::account_json(account)).collect::<Vec<_>>(),
-        "resolvers": catalog.dns_servers().iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "retry": { "first_seconds": retry.initial_delay.as_secs(), "max_seconds": retry.max_delay.as_secs(),
-                   "give_up_after_seconds": retry.give_up_after.as_secs(),
-                   "delay_notice_after_seconds": retry.delay_notice_after.map(|after| after.as_secs()) },
-        "signing_keys": keys.collect::<Vec<_>>(), "hostname": catalog.hostname(),
-        "reputation": catalog.reputation().map(reputation::thresholds_json),
-        "events": events, "suppression": suppression, "sinks": sinks, "return_paths": return_paths,
+        "accounts": accounts.collect::<Vec<_>>(),
+        "retry": {
+            "first_seconds": retry.initial_delay.as_secs(),
+            "max_seconds": retry.max_delay.as_secs(),
+            "give_up_after_seconds": retry.give_up_after.as_secs(),
+            "delay_notice_after_seconds": retry.delay_notice_after.map(|after| after.as_secs()),
+        },
+        "signing_keys": keys.collect::<Vec<_>>(),
+        "hostname": catalog.hostname(),
+        "events": cluster::events_json(catalog.event_history_settings()),
+        "suppression": cluster::suppression_json(catalog.suppression_settings()),
+        "sinks": sinks,
+        "return_paths": return_paths,
         "unsubscribe": unsubscribe,
         "pacing": pacing_json(catalog.rate_limit_settings()),
-        "log_addresses": format!("{:?}", catalog.address_log_detail()),
-        "edge": compiled.edge.as_ref().map(|edge| edge_pool_json(edge, catalog.edge_hostname())),
+        "edge": edge.map(|edge| edge_pool_json(edge, catalog.edge_hostname())),
         "delivery_pools": delivery_pools.collect::<Vec<_>>(),
         "block_list_checks": catalog.block_list_plan().as_ref().map(pools::block_list_plan_json),
-        "delivery": compiled.delivery.as_ref().map(|pool| delivery_pool_json(pool, catalog.delivery_hostname())),
-    })
+        "delivery": delivery.map(|pool| delivery_pool_json(pool, catalog.delivery_hostname())),
+        "additions": additions(compiled),
+    });
+    merge(cluster::cluster_json(catalog.cluster()), own)
+}
+
+/// Returns the added fields of each resource that sets some, by the key of its document.
+fn additions(compiled: &CompiledResources) -> BTreeMap<String, Value> {
+    (compiled.documents.iter().chain(&compiled.pool_documents))
+        .filter_map(|one| {
+            Some((
+                one.key.to_string(),
+                additions_in_document(one.key.kind, &one.body)?,
+            ))
+        })
+        .collect()
+}
+
+/// Returns the sender domains that have their own smart hosts, each with a description of those
+/// hosts.
+fn domain_smart_hosts(compiled: &CompiledResources, catalog: &Catalog) -> Vec<(String, String)> {
+    let routes = compiled.documents.iter().filter_map(|one| {
+        let ResourceSettings::Domain(it) = ResourceSettings::decode(&one.key, &one.body)? else {
+            return None;
+        };
+        it.outbound.as_ref()?.smart_hosts.first()?;
+        match catalog.route_for_sender(UNDECLARED_DOMAIN, u64::MAX, &it.tenant, Some(&it.domain)) {
+            Route::SmartHosts(hosts) => Some((it.domain.to_string(), describe_smart_hosts(&hosts))),
+            _ => None,
+        }
+    });
+    routes.collect()
+}
+
+/// Describes a listener as text.
+fn describe_listener(listener: &ListenerSettings) -> String {
+    let logins = match listener.auth {
+        _ if listener.is_http() && listener.tls == TlsMode::Implicit => "API requests by HTTPS",
+        _ if listener.is_http() => "API requests by HTTP without TLS",
+        AuthUse::Off => "no logins",
+        AuthUse::Optional => "logins",
+        AuthUse::Required => "only authenticated clients",
+    };
+    format!("port {} accepts {logins}", listener.declared_port)
+}
+
+/// Describes a listener as JSON.
+fn listener_json(listener: &ListenerSettings) -> Value {
+    json!({ "name": &*listener.name, "port": listener.declared_port, "submission": listener.submission,
+            "protocol": listener.protocol, "auth": listener.auth,
+            "clear_networks": to_strings(&listener.cleartext_login_networks) })
 }
 
 fn edge_pool_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
     json!({ "hostname": hostname, "postmaster": edge.postmaster.as_deref(),
             "client_address": edge.client_address,
-            "listeners": edge.listeners.iter().map(logins::listener_json).collect::<Vec<_>>(),
-            "proxy_networks": edge.proxies.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "listeners": edge.listeners.iter().map(listener_json).collect::<Vec<_>>(),
+            "proxy_networks": to_strings(edge.proxies.iter()),
             "http": { "read_access": edge.http.read_access,
-                      "trusted_proxies": edge.http.trusted_proxies.iter().map(ToString::to_string).collect::<Vec<_>>() },
+                      "trusted_proxies": to_strings(edge.http.trusted_proxies.iter()) },
             "disabled_extensions": edge.disabled_extensions, "authentication_id": edge.authentication_id.as_deref(),
             "milters": edge.milters.iter().map(filters::milter_json).collect::<Vec<_>>(),
             "block_lists": edge.block_lists.iter().map(filters::block_list_json).collect::<Vec<_>>(),
@@ -141,11 +205,11 @@ fn pacing_json(pacing: &PacingConfig) -> Value {
     });
     let replies = pacing.reply_rules().iter().map(|rule| {
         let pause = rule.pause.as_secs();
-        json!({ "name": &*rule.name, "action": rule.action, "pause_seconds": pause, "built_in": rule.built_in })
+        json!({ "name": &*rule.name, "action": rule.action, "pause_seconds": pause,
+                "built_in": rule.built_in })
     });
     json!({ "providers": providers.collect::<Vec<_>>(), "tenants": tenants.collect::<Vec<_>>(),
-            "replies": replies.collect::<Vec<_>>(),
-            "send_ahead_exceptions": pacing.send_ahead_exceptions() })
+            "replies": replies.collect::<Vec<_>>() })
 }
 
 /// Returns the summary as text lines. Pools and timings appear only if they are declared.
@@ -157,9 +221,7 @@ pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>
         catalog.accounts().count()
     )];
     let mut add_line = |text: String| lines.push(format!("  {text}"));
-    if let Some(rule) =
-        restrictions::describe_restrictions(&restrictions::cluster_settings(compiled))
-    {
+    if let Some(rule) = cluster::describe_restrictions(&catalog.cluster().recipient_restrictions) {
         add_line(format!("{rule}; this rule applies before the routes below"));
     }
     if let Some(thresholds) = catalog.reputation() {
@@ -180,7 +242,7 @@ pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>
         "mail to other domains goes to {}",
         describe_next_hop(&catalog, UNDECLARED_DOMAIN)
     ));
-    for (domain, route) in logins::domain_smart_hosts(compiled, &catalog) {
+    for (domain, route) in domain_smart_hosts(compiled, &catalog) {
         add_line(format!(
             "mail from @{domain} to other domains goes to {route}"
         ));
@@ -189,7 +251,7 @@ pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>
         add_line(format!("{domain}: {}", summary.describe()));
     }
     for account in catalog.accounts() {
-        add_line(logins::describe_account(account));
+        add_line(account::describe_account(account));
     }
     for (domain, network, principal) in catalog.permitted_sender_networks() {
         let sender_description = match domain {
@@ -257,6 +319,12 @@ pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>
         }
         let pool = &declared.settings;
         add_line(describe_delivery_pool(pool, declared.hostname.as_deref()));
+    }
+    for (key, additions) in additions(compiled) {
+        add_line(format!(
+            "{key} sets {}",
+            describe_additions(&additions).join(", ")
+        ));
     }
     lines
 }
@@ -336,10 +404,6 @@ fn describe_pacing(pacing: &PacingConfig) -> Vec<String> {
     if !pacing.reply_rules().iter().any(|rule| rule.built_in) {
         lines.push("built-in reply rules are disabled".into());
     }
-    if !pacing.send_ahead_exceptions().is_empty() {
-        let hosts = pacing.send_ahead_exceptions().join(", ");
-        lines.push(format!("no envelope is sent ahead to: {hosts}"));
-    }
     lines
 }
 
@@ -355,7 +419,7 @@ fn describe_edge_pool(edge: &EdgeSettings, hostname: Option<&str>) -> String {
         edge.client_address
             .map(|from| format!("clientAddress {from:?}")),
     );
-    parts.extend(edge.listeners.iter().map(logins::describe_listener));
+    parts.extend(edge.listeners.iter().map(describe_listener));
     if !edge.proxies.is_empty() {
         let proxies: Vec<String> = edge.proxies.iter().map(ToString::to_string).collect();
         parts.push(format!("trusted proxies: {}", proxies.join(", ")));
@@ -430,30 +494,6 @@ fn describe_next_hop(catalog: &Catalog, domain: &str) -> String {
     describe_route(&catalog.route(domain))
 }
 
-pub(super) fn describe_route(route: &Route) -> String {
-    match route {
-        Route::Targets(targets) => {
-            let targets: Vec<String> = targets.iter().map(describe_target).collect();
-            targets.join(", ")
-        }
-        Route::SmartHosts(hosts) => logins::describe_smart_hosts(hosts),
-        Route::Mx => "the recipient domain's MX hosts".into(),
-    }
-}
-
-/// Formats a next-hop host with its non-default TLS settings.
-pub(super) fn describe_target(target: &Target) -> String {
-    let tls = match target.tls {
-        TlsPolicy::Opportunistic => "",
-        TlsPolicy::Off => " (tls Off)",
-        TlsPolicy::Encrypted => " (tls Encrypted)",
-        TlsPolicy::Required => " (tls Required)",
-        TlsPolicy::Implicit => " (tls Implicit)",
-    };
-    let ca = target.ca.as_ref().map(|name| format!(" (CA {name})"));
-    format!("{target}{tls}{}", ca.unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -468,6 +508,7 @@ spec:
     tenants: [{name: shop, weight: 3}]
     replies: [{name: busy, codes: [421], action: PauseProvider}]
     builtInReplies: Disabled
+    sendAheadExceptions: [mx.test]
 ---
 apiVersion: postroad.dev/v1alpha1
 kind: DeliveryPool
@@ -527,6 +568,7 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
             "tenant shop: weight 3, no limit",
             "reply rule busy: PauseProvider, with a pause of 300 s",
             "built-in reply rules are disabled",
+            "RelayCluster/default/postroad sets pacing.sendAheadExceptions: [\"mx.test\"]",
             "pool-wide limits: 50000 messages an hour",
         ] {
             assert!(summary.contains(line), "{summary}\n  without\n{line}");

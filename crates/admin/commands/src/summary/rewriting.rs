@@ -107,7 +107,7 @@ pub(super) fn summaries(compiled: &CompiledResources) -> Vec<(String, RewritingS
 }
 
 /// Returns warnings about inbound domains whose forwarded mail or postmaster will have trouble.
-pub(super) fn warnings(catalog: &Catalog) -> Vec<String> {
+pub fn warnings(catalog: &Catalog) -> Vec<String> {
     let mut warnings = Vec::new();
     for (domain, inbound) in catalog.inbound_domains() {
         let obstacle = catalog.seal_obstacle(domain);

@@ -4,7 +4,7 @@ use doctor::zone_without_customer_key;
 use resource::{BlockListPlan, CheckedList, DeclaredDeliveryPool, PoolAssignment};
 use serde_json::{Value, json};
 
-use super::logins::describe_smart_hosts;
+use super::next_hop::describe_smart_hosts;
 
 pub fn describe_assignment(pool: &DeclaredDeliveryPool) -> String {
     let hosts =

@@ -1,0 +1,51 @@
+//! Describes routes, targets and smart hosts.
+
+use resource::{OAuthCredential, Route, SmartHost, Target, TlsPolicy};
+
+pub fn describe_route(route: &Route) -> String {
+    match route {
+        Route::Targets(targets) => {
+            let targets: Vec<String> = targets.iter().map(describe_target).collect();
+            targets.join(", ")
+        }
+        Route::SmartHosts(hosts) => describe_smart_hosts(hosts),
+        Route::Mx => "the recipient domain's MX hosts".into(),
+    }
+}
+
+/// Formats a next-hop host with its non-default TLS settings.
+pub fn describe_target(target: &Target) -> String {
+    let tls = match target.tls {
+        TlsPolicy::Opportunistic => "",
+        TlsPolicy::Off => " (tls Off)",
+        TlsPolicy::Encrypted => " (tls Encrypted)",
+        TlsPolicy::Required => " (tls Required)",
+        TlsPolicy::Implicit => " (tls Implicit)",
+    };
+    let ca = target.ca.as_ref().map(|name| format!(" (CA {name})"));
+    format!("{target}{tls}{}", ca.unwrap_or_default())
+}
+
+/// Describes the smart hosts in order, with their credentials.
+pub fn describe_smart_hosts(hosts: &[SmartHost]) -> String {
+    let plural = if hosts.len() == 1 { "" } else { "s" };
+    let hosts: Vec<String> = hosts.iter().map(describe_smart_host).collect();
+    format!("the smart host{plural} {}", hosts.join(", then "))
+}
+
+pub fn describe_smart_host(host: &SmartHost) -> String {
+    let mut text = describe_target(&host.target);
+    if let Some(login) = &host.login {
+        let way = login.oauth.as_ref().map_or("", |_| " via OAuth");
+        let with = match login.oauth.as_ref().map(|oauth| oauth.credential) {
+            Some(OAuthCredential::WorkloadIdentity) => "the node's workload identity",
+            _ => &*login.credential,
+        };
+        text += &format!(", authenticating{way} with {with}");
+        text.extend(login.mechanism.map(|only| format!(" ({only} only)")));
+    }
+    if let Some(sender) = &host.sender {
+        text += &format!(", using sender address {sender}");
+    }
+    text
+}
