@@ -10,12 +10,14 @@ use serde::de::DeserializeOwned;
 use crate::catalog::Catalog;
 use crate::decode::DecodeError;
 use crate::delivery_pools::DeclaredDeliveryPool;
-use crate::document::{Document, DocumentAudience, DocumentKey, DocumentKind};
+use crate::document::{
+    Document, DocumentAudience, DocumentKey, DocumentKind, FeatureLevelRequirement,
+};
 use crate::edge_settings::EdgeSettings;
 use crate::encode::{self, FieldErrors, ResourceId};
 use crate::hostname::parse_hostname;
 use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
-use crate::release::{FeatureLevelRequirement, pool_document_json};
+use crate::pool_files::pool_document_json;
 
 /// Encodes a pool's spec as a config document. The spec contains only the names of Secrets, so
 /// administrators may read the document back.

@@ -75,7 +75,7 @@ pub(crate) enum DecodeError {
     Pool(serde_json::Error),
     /// The JSON of added fields does not match this version's spec.
     #[error("this Postroad version cannot parse a newer field ({0}); upgrade the node")]
-    Additions(serde_json::Error),
+    Additions(#[from] serde_json::Error),
     /// Two pools would both apply to the nodes that are started without choosing a pool.
     #[error(
         "only one EdgePool and one DeliveryPool without `serves` are supported: using {used} and \

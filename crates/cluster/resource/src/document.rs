@@ -11,8 +11,6 @@ use std::str::FromStr;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 
-use crate::release::FeatureLevelRequirement;
-
 mod bodies;
 mod pacing;
 mod reputation;
@@ -164,6 +162,18 @@ impl FromStr for DocumentKey {
             _ => Err(DocumentKeyError::Malformed(text.into())),
         }
     }
+}
+
+/// A setting that older nodes would ignore or misread, and the feature level that a node needs for
+/// it. Writers of documents compare it with the levels that nodes report.
+///
+/// Only explicit settings count. Older nodes ignore the values of a preset and work as before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeatureLevelRequirement {
+    /// The field's path in the resource.
+    pub field: String,
+    /// The first feature level that supports the field.
+    pub feature_level: u32,
 }
 
 /// A compiled resource, as distributed to nodes.

@@ -13,7 +13,7 @@
 //! | Types and defaults | `kind/`; with feature `kube`, `kind/rules` (CEL) and `schema` (CRDs) |
 //! | YAML to types | `text`, `node`, `lenient`, `hint`, `names`, `parse` |
 //! | One resource to a document | `validate`, `encode`, `kind/*/encode`, `document`, `seal` |
-//! | Added fields, and what older nodes get | `release` |
+//! | Added fields, and what older nodes get | `release/`, `requirement`, `pool_files` |
 //! | Checks across resources | `compile`, `ownership`, `account_claims` |
 //! | Documents to a catalog | `decode`, `*_settings`, `account`, `document_store`, `catalog`, `route` |
 //!
@@ -56,6 +56,7 @@ mod ownership;
 pub mod pacing;
 mod parse;
 mod pool_assignment;
+mod pool_files;
 mod pool_summary;
 mod provider;
 mod recipient_restrictions;
@@ -64,6 +65,7 @@ mod release;
 mod reply_rule;
 mod reply_text;
 pub mod reputation;
+mod requirement;
 mod resource_settings;
 mod retired;
 mod return_path;
@@ -110,7 +112,10 @@ pub use compile::{
 pub use decode::MalformedDocumentBody;
 pub use delivery_pools::DeclaredDeliveryPool;
 pub use delivery_settings::DeliverySettings;
-pub use document::{Document, DocumentAudience, DocumentKey, DocumentKeyError, DocumentKind};
+pub use document::{
+    Document, DocumentAudience, DocumentKey, DocumentKeyError, DocumentKind,
+    FeatureLevelRequirement,
+};
 pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
 pub use domain_settings::{DomainSettings, InboundDomainSettings, OutboundDomainSettings};
 pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains, FALLBACK_SENDER_FIELD};
@@ -142,14 +147,12 @@ pub use parse::{Metadata, declares_account, declares_nothing};
 pub use pool_assignment::{
     BOUNCE_MAIL_CLASS, FEEDBACK_MAIL_CLASS, PoolAssignment, PoolAssignments, describe_unserved_mail,
 };
+pub use pool_files::{POOL_FILES, delivery_pool_for_release, edge_pool_for_release};
 pub use recipient_restrictions::{
     CAUGHT_TENANT_PREFIX, RecipientDisposition, RecipientRestrictions,
 };
 pub use recipients::RecipientValidation;
-pub use release::{
-    Additions, FeatureLevelRequirement, POOL_FILES, Release, additions_in_document,
-    delivery_pool_for_release, edge_pool_for_release,
-};
+pub use release::{Additions, Release, additions_in_document};
 pub use resource_settings::ResourceSettings;
 pub use retired::{
     RETIREMENT_GRACE_MS, RetireDomainError, RetiredDomain, domain_of_key, retire_domain_document,

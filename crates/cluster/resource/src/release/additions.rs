@@ -13,7 +13,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{Field, Handling, Release, fields_of};
-use crate::decode::DecodeError;
 use crate::document::{AdditionsBody, DocumentKind};
 
 /// The last release whose fields have a place in the protobuf bodies.
@@ -41,13 +40,13 @@ impl<S> Additions<S> {
 
 impl<S: DeserializeOwned> Additions<S> {
     /// Decodes the `additions` of a body. Fields of later releases are ignored.
-    pub(crate) fn decode(kind: DocumentKind, text: &str) -> Result<Additions<S>, DecodeError> {
+    pub(crate) fn decode(kind: DocumentKind, text: &str) -> serde_json::Result<Additions<S>> {
         if text.is_empty() {
             return Ok(Additions::default());
         }
-        let mut spec = serde_json::from_str(text).map_err(DecodeError::Additions)?;
+        let mut spec = serde_json::from_str(text)?;
         fill_in(&mut spec, &required_fields(kind));
-        let spec = serde_json::from_value(spec).map_err(DecodeError::Additions)?;
+        let spec = serde_json::from_value(spec)?;
         Ok(Additions(Some(Arc::new(spec))))
     }
 }
@@ -55,7 +54,7 @@ impl<S: DeserializeOwned> Additions<S> {
 impl<S: Clone + Serialize> Additions<S> {
     /// Returns the additions of a pool, whose nodes get the whole spec.
     pub(crate) fn of_pool(kind: DocumentKind, spec: &S) -> Additions<S> {
-        Additions(select(added_fields(kind), &json!(spec)).map(|_| Arc::new(spec.clone())))
+        Additions(additions_in_spec(kind, &json!(spec)).map(|_| Arc::new(spec.clone())))
     }
 }
 
@@ -78,10 +77,15 @@ pub fn additions_in_document(kind: DocumentKind, body: &[u8]) -> Option<Value> {
     match kind {
         DocumentKind::AddressTable => None,
         DocumentKind::EdgePool | DocumentKind::DeliveryPool => {
-            select(added_fields(kind), &serde_json::from_slice(body).ok()?)
+            additions_in_spec(kind, &serde_json::from_slice(body).ok()?)
         }
         _ => serde_json::from_str(&AdditionsBody::decode(body).ok()?.additions).ok(),
     }
+}
+
+/// Returns the added fields that `spec` sets.
+pub(crate) fn additions_in_spec(kind: DocumentKind, spec: &Value) -> Option<Value> {
+    select(added_fields(kind), spec)
 }
 
 pub(super) fn added_fields(kind: DocumentKind) -> impl Iterator<Item = &'static Field> {

@@ -1,29 +1,23 @@
 //! The releases of Postroad, and what a node of each can read.
 //!
-//! [`table::FIELDS`] says which release introduced each field. The feature level that a resource
+//! `table.rs` says which release introduced each field. The feature level that a resource
 //! needs, the pool files of older nodes and the JSON in a document follow from it.
 
 mod additions;
 mod path;
-mod pools;
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::sync::LazyLock;
 
-use prost::Message;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::document::{AdditionsBody, Document, DocumentAudience, DocumentKey, DocumentKind};
-use crate::encode::ResourceId;
-use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
+use crate::document::DocumentKind;
 use path::FieldPath;
 
+pub(crate) use additions::additions_in_spec;
 pub use additions::{Additions, additions_in_document};
-pub(crate) use pools::pool_document_json;
-pub use pools::{POOL_FILES, delivery_pool_for_release, edge_pool_for_release};
 
 /// A release. Builds between two releases count as the later one, and need not work together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +47,7 @@ impl Release {
         }
     }
 
-    /// The last of the [`POOL_FILES`] that the release's nodes know.
+    /// The last of the [`crate::POOL_FILES`] that the release's nodes know.
     pub const fn pool_file(self) -> &'static str {
         match self {
             Release::One => "pool.yaml",
@@ -124,89 +118,26 @@ fn fields_of(kind: DocumentKind) -> impl Iterator<Item = &'static Field> {
     FIELDS.iter().filter(move |field| field.kind == kind.name())
 }
 
-/// A setting that older nodes would ignore or misread, and the feature level that a node needs for
-/// it. Writers of documents compare it with the levels that nodes report.
-///
-/// Only explicit settings count. Older nodes ignore the values of a preset and work as before.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FeatureLevelRequirement {
-    /// The field's path in the resource.
-    pub field: String,
-    /// The first feature level that supports the field.
-    pub feature_level: u32,
+/// Returns the path and release of the newest field in `spec` that needs a feature level.
+pub(crate) fn newest_field_in(kind: DocumentKind, spec: &Value) -> Option<(&'static str, Release)> {
+    fields_of(kind)
+        .filter(|field| field.handling != Handling::Operator)
+        .take_while(|field| field.release.feature_level() > 0)
+        .find(|field| field.path.is_set_in(spec))
+        .map(|field| (&*field.name, field.release))
 }
 
-impl FeatureLevelRequirement {
-    pub(crate) fn new(field: &str, release: Release) -> FeatureLevelRequirement {
-        FeatureLevelRequirement {
-            field: field.replace('=', ": "),
-            feature_level: release.feature_level(),
-        }
-    }
-
-    /// Returns the feature level that a document needs, or `None` if any release works.
-    pub fn for_document(document: &Document) -> Option<FeatureLevelRequirement> {
-        match document.key.kind {
-            DocumentKind::AddressTable => Some(Self::new("aliases", Release::Three)),
-            DocumentKind::CaBundle => Some(Self::new("caSecretName", Release::Three)),
-            _ => document.requirement.clone(),
-        }
-    }
-
-    /// Returns the feature level that a delivery pool needs, or `None` if any release works.
-    pub fn for_pool(spec: &DeliveryPoolSpec) -> Option<FeatureLevelRequirement> {
-        Self::for_spec(DocumentKind::DeliveryPool, spec)
-    }
-
-    /// Returns the feature level that an edge pool needs, or `None` if any release works.
-    pub fn for_edge_pool(spec: &EdgePoolSpec) -> Option<FeatureLevelRequirement> {
-        Self::for_spec(DocumentKind::EdgePool, spec)
-    }
-
-    pub(crate) fn for_spec(kind: DocumentKind, spec: &impl Serialize) -> Option<Self> {
-        Self::for_json(kind, &json!(spec))
-    }
-
-    fn for_json(kind: DocumentKind, spec: &Value) -> Option<FeatureLevelRequirement> {
-        fields_of(kind)
-            .filter(|field| field.handling != Handling::Operator)
-            .take_while(|field| field.release.feature_level() > 0)
-            .find(|field| field.path.is_set_in(spec))
-            .map(|field| Self::new(&field.name, field.release))
-    }
-}
-
-impl Document {
-    /// Builds the document of a resource from its protobuf body and the added fields of its spec.
-    pub(crate) fn for_resource(
-        kind: DocumentKind,
-        id: ResourceId<'_>,
-        audience: DocumentAudience,
-        spec: &impl Serialize,
-        body: &impl Message,
-    ) -> Document {
-        let spec = json!(spec);
-        let added = additions::select(additions::added_fields(kind), &spec);
-        let additions = added.map(|added| added.to_string()).unwrap_or_default();
-        // Concatenated protobuf messages decode as their merge.
-        let parts = [
-            body.encode_to_vec(),
-            AdditionsBody { additions }.encode_to_vec(),
-        ];
-        Document {
-            key: DocumentKey::new(kind, id.namespace, id.name),
-            generation: id.generation,
-            audience,
-            body: parts.concat().into(),
-            requirement: FeatureLevelRequirement::for_json(kind, &spec),
-        }
-    }
-
-    /// Raises the document's requirement for a setting that is not a field of its spec.
-    pub(crate) fn require(&mut self, setting: &str, release: Release) {
-        let level = self.requirement.as_ref().map_or(0, |it| it.feature_level);
-        if level < release.feature_level() {
-            self.requirement = Some(FeatureLevelRequirement::new(setting, release));
-        }
-    }
+/// Removes the fields that the nodes of `release` must not get.
+pub(crate) fn without_unknown_fields(
+    kind: DocumentKind,
+    mut spec: Value,
+    release: Release,
+) -> Value {
+    let unknown = fields_of(kind).filter(|field| match field.handling {
+        Handling::Nodes => field.release > release,
+        Handling::AsIs => false,
+        Handling::Operator => true,
+    });
+    unknown.for_each(|field| field.path.remove_from(&mut spec));
+    spec
 }

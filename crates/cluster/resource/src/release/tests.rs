@@ -1,7 +1,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message;
+use serde::Serialize;
+use serde_json::json;
+
 use super::*;
-use crate::kind::{EventSinkSpec, RelayClusterSpec, RelayDomainSpec, SubmissionAccountSpec};
+use crate::document::AdditionsBody;
+use crate::encode::ResourceId;
+use crate::kind::{
+    DeliveryPoolSpec, EdgePoolSpec, EventSinkSpec, RelayClusterSpec, RelayDomainSpec,
+    SubmissionAccountSpec,
+};
 use crate::{Catalog, ConfigDocumentStore, Route};
 
 /// The interfaces of the releases before the current one, oldest first.
@@ -243,7 +252,7 @@ fn any_object_can_get_a_field_and_an_absent_field_stays_absent() {
     for kind in [DocumentKind::EdgePool, DocumentKind::DeliveryPool] {
         let defaults = json!([EdgePoolSpec::default(), DeliveryPoolSpec::default()]);
         let spec = &defaults[usize::from(kind == DocumentKind::DeliveryPool)];
-        assert_eq!(FeatureLevelRequirement::for_json(kind, spec), None);
+        assert_eq!(newest_field_in(kind, spec), None);
     }
 }
 

@@ -5,9 +5,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Handling, Release, fields_of};
 use crate::document::DocumentKind;
 use crate::kind::{AuthUse, DeliveryPoolSpec, EdgePoolSpec, ListenerProtocol, TlsMode};
+use crate::release::{Release, without_unknown_fields};
 
 /// The names of the pool files, oldest first. A node reads the last one that exists, because the
 /// operator omits a file that equals the one before. Only the operators of releases 2 and 3 write
@@ -82,14 +82,4 @@ fn spec_for_release<S: Serialize + DeserializeOwned>(
 ) -> S {
     // A required field cannot be left out. Its new value stays, and older nodes refuse the file.
     serde_json::from_value(without_unknown_fields(kind, json!(spec), release)).unwrap_or(spec)
-}
-
-fn without_unknown_fields(kind: DocumentKind, mut spec: Value, release: Release) -> Value {
-    let unknown = fields_of(kind).filter(|field| match field.handling {
-        Handling::Nodes => field.release > release,
-        Handling::AsIs => false,
-        Handling::Operator => true,
-    });
-    unknown.for_each(|field| field.path.remove_from(&mut spec));
-    spec
 }
