@@ -216,16 +216,19 @@ spec: {domain: shop.test, inbound: {}}
 apiVersion: postroad.dev/v1alpha1
 kind: DeliveryPool
 metadata: {name: out, namespace: t}
-spec: {egress: {smartHost: {host: gone.test}}}
+spec:
+  egress:
+    smartHost: {host: full.test, port: PORT, tls: Opportunistic, limits: {recipientsPerDay: 1}}
 ";
-    env.catalog =
-        resource::compile_files_to_catalog(vec![("t.yaml".into(), declared.into())]).unwrap();
+    env.load_manifests(declared);
+    env.start_host("full.test", |_, _| ServerAction::Normal)
+        .await;
     let mut config = env.node_config();
     config.keepalive_interval = Duration::from_millis(200);
     let node = env.start_node(config).await;
     let backoff_hints = || env.queue.state.lock().busy.len();
-    // Send mail until the unreachable smart host is in backoff. After that, the node reports a
-    // backoff to the queue for every new destination.
+    // Send mail until the smart host's quota is used up, which starts a backoff of an hour. After
+    // that, the node reports a backoff to the queue for every new destination.
     while backoff_hints() == 0 {
         let settled = env.queue.settle_count();
         env.queue.append("first.test", &["a"], "x\r\n");
