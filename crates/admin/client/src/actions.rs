@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use proto::ulid_bytes;
-use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary, ShowResponse};
+use proto::v1::{ActResponse, AdminAction, ItemFilter, ItemRef, ItemSummary, ShowResponse};
 use rpc::client::AdminClient;
 use settings::{Filter, MessageSelector};
 
@@ -30,9 +30,20 @@ enum ActionProgress {
     Missed,
 }
 
-/// Counts the items in `marked` (leased when the action was requested) on which the action has
-/// since taken effect. `listed` is the items' state before the action.
-pub async fn count_completed_actions(
+/// Counts as done the items that `answer` reports as marked (leased when the action was requested)
+/// and on which the action has since taken effect. `listed` is the items' state before the action.
+pub async fn recount_marked_items(
+    admin: &AdminClient,
+    action: AdminAction,
+    listed: &[ItemSummary],
+    answer: &mut ActResponse,
+) {
+    let done = count_completed_actions(admin, action, listed, &answer.marked_items).await;
+    answer.done += done;
+    answer.marked = answer.marked.saturating_sub(done);
+}
+
+async fn count_completed_actions(
     admin: &AdminClient,
     action: AdminAction,
     listed: &[ItemSummary],

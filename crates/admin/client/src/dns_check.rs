@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use ::doctor::{CheckTarget, DkimSelector};
+use dns::Resolver;
+use doctor::{CheckTarget, DkimSelector, Doctor};
 use resource::{
     Catalog, DkimAlgorithm, HostnameCandidates, RewriteSender, Route, SealObstacle,
     strip_wildcard_prefix,
@@ -136,6 +137,16 @@ fn print_warning(text: &str) {
         "warning: {}",
         sanitize_for_terminal(&keys::redact_keys(text))
     );
+}
+
+/// Returns a doctor that looks up names with `resolver`, and also trusts the CA file `tls_ca`.
+pub fn new_doctor(resolver: Resolver, tls_ca: Option<&Path>) -> Result<Doctor, Failure> {
+    Ok(Doctor {
+        resolver,
+        tls: net::tls::TlsClientConfigs::new(tls_ca).map_err(Failure::failed)?,
+        proxies: net::http::ProxyConfig::from_env(),
+        policy_port: net::sts::HTTPS_PORT,
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
 use rpc::QueueClient;
-use settings::pacing::Selector;
+use settings::pacing::{Pause, Selector};
 use terminal::Failure;
 use terminal::table::sanitize_for_terminal;
 
@@ -43,5 +43,15 @@ pub async fn request_pause(
         Ok(answer)
     } else {
         Err(Failure::Failed(sanitize_for_terminal(&answer.refusal)))
+    }
+}
+
+/// Builds the request for the flags of `postroad pause`. Without a selection, it lists the pauses.
+pub fn pause_request(flags: &Pause) -> PauseRequest {
+    let reason = flags.reason.clone().unwrap_or_default();
+    PauseRequest {
+        pause: pause_from_selector(&flags.selector).map(|pause| ManualPause { reason, ..pause }),
+        for_ms: flags.for_ms.unwrap_or(0),
+        resume: false,
     }
 }

@@ -79,3 +79,10 @@ pub fn normalize_address_arg(text: &str) -> Result<String, Failure> {
 pub fn author_name() -> String {
     sanitize_single_line(&crate::connection::admin_user_name())
 }
+
+/// Removes the entries of an import that have already expired, and returns their number.
+pub fn remove_expired(entries: &mut Vec<SuppressionEntry>) -> usize {
+    let (total, now) = (entries.len(), unix_ms());
+    entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
+    total - entries.len()
+}

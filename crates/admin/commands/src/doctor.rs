@@ -5,12 +5,13 @@ mod display;
 mod flags;
 mod message;
 
-use ::doctor::{Doctor, Verdict};
+use ::doctor::Verdict;
 use dns::Resolver;
 use settings::Output;
 use terminal::Failure;
 use terminal::out::print_json;
 
+use admin_client::dns_check::new_doctor;
 use settings::Doctor as Args;
 
 /// Runs the checks and prints the findings.
@@ -28,16 +29,12 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     } else {
         &args.resolver
     };
-    let doctor = Doctor {
-        resolver: if servers.is_empty() {
-            Resolver::from_system_config()
-        } else {
-            Resolver::with_name_servers(servers).map_err(Failure::failed)?
-        },
-        tls: net::tls::TlsClientConfigs::new(args.tls_ca.as_deref()).map_err(Failure::failed)?,
-        proxies: net::http::ProxyConfig::from_env(),
-        policy_port: net::sts::HTTPS_PORT,
+    let resolver = if servers.is_empty() {
+        Resolver::from_system_config()
+    } else {
+        Resolver::with_name_servers(servers).map_err(Failure::failed)?
     };
+    let doctor = new_doctor(resolver, args.tls_ca.as_deref())?;
     let findings = doctor.run_checks(&subject).await;
     let verdicts = || findings.iter().map(|finding| finding.verdict);
     let worst = verdicts().max().unwrap_or(Verdict::Pass);

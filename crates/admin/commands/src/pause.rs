@@ -1,7 +1,7 @@
 //! `postroad pause` and `postroad resume`.
 
 use admin_client::connect;
-use admin_client::pauses::{pause_from_selector, pause_key, request_pause};
+use admin_client::pauses::{pause_from_selector, pause_key, pause_request, request_pause};
 use events::text::{format_future_time, non_empty_or};
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
 use serde_json::{Value, json};
@@ -22,21 +22,13 @@ const PAUSED_MAIL_EXPIRY_NOTE: &str = "New mail is still accepted during a pause
 /// # Errors
 /// Exit code 2 for `--for` or `--reason` without a selection.
 pub async fn pause(settings: Pause) -> Result<(), Failure> {
-    let mut chosen = pause_from_selector(&settings.selector);
-    match &mut chosen {
-        Some(pause) => pause.reason = settings.reason.unwrap_or_default(),
-        None if settings.for_ms.is_some() || settings.reason.is_some() => {
-            return Err(Failure::usage(
-                "specify which mail to pause: a provider or domain, --tenant, --class or --source",
-            ));
-        }
-        None => {}
+    let request = pause_request(&settings);
+    let chosen = request.pause.clone();
+    if chosen.is_none() && (settings.for_ms.is_some() || settings.reason.is_some()) {
+        return Err(Failure::usage(
+            "specify which mail to pause: a provider or domain, --tenant, --class or --source",
+        ));
     }
-    let request = PauseRequest {
-        pause: chosen.clone(),
-        for_ms: settings.for_ms.unwrap_or(0),
-        resume: false,
-    };
     let client = connect(&settings.connection)?;
     let answer = request_pause(&client, request).await?;
     let selection = MailSelection {

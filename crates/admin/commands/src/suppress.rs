@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use admin_client::suppression_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
 use admin_client::suppressions::{
-    author_name, merge_with_progress, normalize_address_arg, put_entries,
+    author_name, merge_with_progress, normalize_address_arg, put_entries, remove_expired,
 };
 use admin_client::{connect, gateway};
 use events::text::non_empty_or;
@@ -209,10 +209,8 @@ async fn import(flags: Import) -> Result<(), Failure> {
         &selected_tenant(&flags.target)?,
         flags.cause.map(cause_from_flag),
     )?;
-    let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
-    let mut entries = found.entries;
-    entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
-    let expired = total - entries.len();
+    let (mut entries, invalid) = (found.entries, found.invalid.len());
+    let expired = remove_expired(&mut entries);
     let domains = entries.iter().filter(|entry| entry.covers_whole_domain());
     let domains = format_name_list(domains.map(|entry| entry.address.as_str()));
     if !domains.is_empty() {

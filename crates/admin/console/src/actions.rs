@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use admin_client::actions::{action_wording, count_completed_actions, item_filter};
+use admin_client::actions::{action_wording, item_filter, recount_marked_items};
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::Uri;
@@ -185,11 +185,14 @@ async fn apply_action_form(console: &ConsoleState, params: &FormParams) -> Resul
         admin_client::admin_user_name(),
     );
     let reason = params.get("reason").unwrap_or_default();
-    let answer = page::with_change_timeout(admin.apply_action(action, ids, &actor, reason)).await?;
-    let returned = page::with_read_timeout(async {
-        Ok::<u32, Failure>(count_completed_actions(&admin, action, &[], &answer.marked_items).await)
-    });
-    let returned = returned.await.unwrap_or(0);
+    let mut answer =
+        page::with_change_timeout(admin.apply_action(action, ids, &actor, reason)).await?;
+    let recount = async {
+        recount_marked_items(&admin, action, &[], &mut answer).await;
+        Ok::<(), Failure>(())
+    };
+    // The action is stored, so a timeout only makes the counts less exact.
+    let _ = page::with_read_timeout(recount).await;
     let path = match params.get("message").map(str::parse::<proto::Ulid>) {
         Some(Ok(id)) => format!("/messages/{id}"),
         _ => "/queue".to_owned(),
@@ -201,8 +204,8 @@ async fn apply_action_form(console: &ConsoleState, params: &FormParams) -> Resul
     Ok(format!(
         "{path}?did={}&done={}&marked={}&missing={}{scheduled}",
         action_wording(action).verb,
-        answer.done + returned,
-        answer.marked.saturating_sub(returned),
+        answer.done,
+        answer.marked,
         answer.missing
     ))
 }

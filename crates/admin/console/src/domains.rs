@@ -4,8 +4,7 @@ pub(super) mod resources;
 
 use std::path::Path;
 
-use ::doctor::{CheckTarget, DkimSelector, Doctor, Finding, Record, Verdict};
-use admin_client::dns_check::{fill_from_catalog, load_from_directory};
+use admin_client::dns_check::{fill_from_catalog, load_from_directory, new_doctor};
 use admin_client::tenant_restriction;
 use axum::Router;
 use axum::extract::State;
@@ -13,6 +12,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::get;
 use dns::Resolver;
+use doctor::{CheckTarget, DkimSelector, Finding, Record, Verdict};
 use maud::{Markup, html};
 use resource::document::DomainBody;
 use terminal::Failure;
@@ -168,12 +168,7 @@ async fn run_dns_checks(
             // Add the DKIM public keys, which are available only from a resource directory.
             load_from_directory(&dir, &mut subject)?;
         }
-        let doctor = Doctor {
-            resolver: resolver.unwrap_or_else(Resolver::from_system_config),
-            tls: net::tls::TlsClientConfigs::new(None).map_err(Failure::failed)?,
-            proxies: net::http::ProxyConfig::from_env(),
-            policy_port: net::sts::HTTPS_PORT,
-        };
+        let doctor = new_doctor(resolver.unwrap_or_else(Resolver::from_system_config), None)?;
         let findings = runtime.block_on(doctor.run_checks(&subject));
         Ok((subject.domain, findings))
     };

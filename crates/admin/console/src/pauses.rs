@@ -1,6 +1,6 @@
 //! The Queue page's list of manual delivery pauses, and the forms to pause and resume.
 
-use admin_client::pauses::{pause_from_selector, request_pause};
+use admin_client::pauses::{pause_request, request_pause};
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -69,17 +69,13 @@ async fn submit_pause_or_resume(
 fn parse_pause_request(params: &FormParams, resume: bool) -> Result<PauseRequest, Failure> {
     let flags = FormFlags::from_params(params, &["tenant", "class", "source", "for", "reason"]);
     let settings: Pause = flags.with_positional(params.get("provider")).parse()?;
-    let mut pause = pause_from_selector(&settings.selector).ok_or_else(|| {
-        Failure::usage(
+    let request = pause_request(&settings);
+    if request.pause.is_none() {
+        return Err(Failure::usage(
             "Specify a provider or domain, a tenant, a traffic class, or a source address.",
-        )
-    })?;
-    pause.reason = settings.reason.unwrap_or_default();
-    Ok(PauseRequest {
-        pause: Some(pause),
-        for_ms: settings.for_ms.unwrap_or(0),
-        resume,
-    })
+        ));
+    }
+    Ok(PauseRequest { resume, ..request })
 }
 
 /// Renders a notice with the result of the pause or resume that redirected to this page, if any.

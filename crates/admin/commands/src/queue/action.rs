@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, IsTerminal, Write};
 
-use admin_client::actions::{ActionWording, action_wording, count_completed_actions};
+use admin_client::actions::{ActionWording, action_wording, recount_marked_items};
 use admin_client::{admin_user_name, connect};
 use events::OTHER_TENANTS_NOTE;
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
@@ -60,9 +60,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
         progress.advance(step.len());
     }
     drop(progress);
-    let done = count_completed_actions(&admin, action, &items, &answer.marked_items).await;
-    answer.done += done;
-    answer.marked = answer.marked.saturating_sub(done);
+    recount_marked_items(&admin, action, &items, &mut answer).await;
     match settings.output {
         Output::Json => {
             let mut counts =

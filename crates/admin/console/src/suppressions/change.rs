@@ -1,6 +1,8 @@
 //! Adds, removes and imports suppressions. A failed form is shown again with its input.
 
-use admin_client::suppressions::{author_name, merge_entries, normalize_address_arg, put_entries};
+use admin_client::suppressions::{
+    author_name, merge_entries, normalize_address_arg, put_entries, remove_expired,
+};
 use admin_client::tenant_restriction;
 use axum::extract::State;
 use axum::http::Uri;
@@ -324,16 +326,10 @@ async fn try_import(console: &ConsoleState, form_params: &FormParams) -> Result<
     let tenant = selected_tenant(console, form_params)?;
     let input = (form_params.clone(), tenant.clone());
     let found = run_blocking(move || parse_pasted_list(&input.0, &input.1)).await?;
-    let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
-    let mut entries = found.entries;
-    entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
+    let (mut entries, invalid) = (found.entries, found.invalid.len());
+    let expired = remove_expired(&mut entries);
     let imported = merge_entries(&console.client, &mut entries).await?;
-    let counts = [
-        imported,
-        entries.len() - imported,
-        total - entries.len(),
-        invalid,
-    ];
+    let counts = [imported, entries.len() - imported, expired, invalid];
     let counts = counts.map(|count| count.to_string());
     let mut fields = vec![("done", "imported"), ("tenant", tenant.as_str())];
     fields.extend(
