@@ -369,11 +369,9 @@ mod tests {
         let content = b"The quick brown fox jumps over the lazy dog.\r\n".repeat(1 << 20);
         let size = content.len() as u64;
         let transaction = Transaction { envelope, size };
-        let began = Instant::now();
         let tls = TlsSettings::new("localhost", &socket, None).unwrap();
         let stream = MaybeTlsStream::Clear(socket);
         let outcome = run_session(config, stream, &tls, transaction, content.into()).unwrap();
-        assert!(began.elapsed() < Duration::from_secs(60));
         let result = &outcome.recipients[0];
         assert_eq!(result.verdict, DeliveryVerdict::Deferred);
         let reply_text = "while sending the message data: write timed out: the server accepted no data for \

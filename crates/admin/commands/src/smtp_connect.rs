@@ -11,16 +11,28 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use terminal::Failure;
 
-/// Timeout for DNS lookups. The system resolver would wait for half a minute.
-const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a refused connection is retried, because a script may have just started the relay.
-const REFUSED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long to wait for a greeting before probing for implicit TLS. A silent server may be waiting
-/// for a handshake, or may just be slow.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUTS: Timeouts = Timeouts {
+    lookup: Duration::from_secs(5),
+    refused: Duration::from_secs(3),
+    greeting: Duration::from_secs(3),
+    probe: Duration::from_secs(3),
+};
+
+#[derive(Clone, Copy)]
+struct Timeouts {
+    /// For the DNS lookup. The system resolver would wait for half a minute.
+    lookup: Duration,
+    /// How long a refused connection is retried, because a script may have just started the relay.
+    refused: Duration,
+    /// How long to wait for a greeting before probing for implicit TLS. A silent server may be
+    /// waiting for a handshake, or may just be slow.
+    greeting: Duration,
+    /// For the response to that probe.
+    probe: Duration,
+}
 
 /// An open connection to a mail server.
 pub struct ServerConnection {
@@ -34,17 +46,14 @@ pub struct ServerConnection {
 /// # Errors
 /// The connection fails. The error includes advice.
 pub fn connect(server: &str) -> Result<ServerConnection, Failure> {
-    connect_with_retries_until(server, Instant::now() + REFUSED_RETRY_TIMEOUT)
+    connect_within(server, TIMEOUTS)
 }
 
-/// Connects to `server`, retrying until `deadline` while the connection is refused.
-fn connect_with_retries_until(
-    server: &str,
-    deadline: Instant,
-) -> Result<ServerConnection, Failure> {
-    let addresses = resolve_server(server)?;
+fn connect_within(server: &str, timeouts: Timeouts) -> Result<ServerConnection, Failure> {
+    let deadline = Instant::now() + timeouts.refused;
+    let addresses = resolve_server(server, timeouts.lookup)?;
     let reason = loop {
-        match connect_to_any(server, &addresses) {
+        match connect_to_any(server, &addresses, timeouts) {
             Ok(connection) => return Ok(connection),
             Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
                 break error.to_string();
@@ -63,15 +72,19 @@ fn connect_with_retries_until(
 }
 
 /// Tries each address once and returns the first connection, or the last error.
-fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerConnection> {
+fn connect_to_any(
+    server: &str,
+    addresses: &[SocketAddr],
+    timeouts: Timeouts,
+) -> io::Result<ServerConnection> {
     let mut last = io::Error::other("the hostname has no IP address");
     for &address in addresses {
         let connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
         let greeted = connection.and_then(|socket| {
-            if greeting_timed_out(&socket) {
+            if greeting_timed_out(&socket, timeouts.greeting) {
                 // Close the connection first, because some servers handle one client at a time.
                 drop(socket);
-                let begins_with_tls = begins_with_tls(address).unwrap_or(false);
+                let begins_with_tls = begins_with_tls(address, timeouts.probe).unwrap_or(false);
                 if !begins_with_tls {
                     eprintln!("postroad: still waiting for the SMTP greeting from {server}");
                 }
@@ -96,7 +109,7 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerCo
 }
 
 /// Resolves `server` on a separate thread, because the system resolver takes no timeout.
-fn resolve_server(server: &str) -> Result<Vec<SocketAddr>, Failure> {
+fn resolve_server(server: &str, timeout: Duration) -> Result<Vec<SocketAddr>, Failure> {
     let (sender, receiver) = mpsc::channel();
     let name = server.to_owned();
     std::thread::spawn(move || {
@@ -104,7 +117,7 @@ fn resolve_server(server: &str) -> Result<Vec<SocketAddr>, Failure> {
         // Ignore a send error: the channel's receiver is dropped if the lookup timed out.
         let _ = sender.send(found);
     });
-    match receiver.recv_timeout(DNS_LOOKUP_TIMEOUT) {
+    match receiver.recv_timeout(timeout) {
         Ok(Ok(found)) => Ok(found),
         Ok(Err(error)) => {
             let port = server.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
@@ -119,15 +132,15 @@ fn resolve_server(server: &str) -> Result<Vec<SocketAddr>, Failure> {
         Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
             Err(Failure::Unreachable(format!(
                 "cannot resolve {server}: no DNS server responded within {} s; check /etc/resolv.conf, or specify an IP address",
-                DNS_LOOKUP_TIMEOUT.as_secs()
+                timeout.as_secs()
             )))
         }
     }
 }
 
 /// Returns whether no greeting arrived in time. Only peeks, so a greeting stays in the socket.
-fn greeting_timed_out(socket: &TcpStream) -> bool {
-    let bounded = socket.set_read_timeout(Some(GREETING_TIMEOUT));
+fn greeting_timed_out(socket: &TcpStream, timeout: Duration) -> bool {
+    let bounded = socket.set_read_timeout(Some(timeout));
     let peeked = bounded.and_then(|()| socket.peek(&mut [0]));
     peeked.is_err_and(|error| {
         matches!(
@@ -139,14 +152,14 @@ fn greeting_timed_out(socket: &TcpStream) -> bool {
 
 /// Probes for implicit TLS by sending a ClientHello on a new connection. Only a TLS server responds
 /// with a TLS record.
-fn begins_with_tls(address: SocketAddr) -> io::Result<bool> {
+fn begins_with_tls(address: SocketAddr, timeout: Duration) -> io::Result<bool> {
     let config = ClientConfig::builder()
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
     let name = ServerName::IpAddress(address.ip().into());
     let mut client = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
     let mut socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-    socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
+    socket.set_read_timeout(Some(timeout))?;
     client.write_tls(&mut socket)?;
     // RFC 8446 section 5.1: the record type (alert or handshake) and the first byte of the version.
     let mut record = [0; 2];
@@ -159,7 +172,21 @@ mod tests {
     use std::io::Write;
     use std::net::TcpListener;
 
+    use test_support::DEADLINE;
+
     use super::*;
+
+    /// Only the wait for a greeting may end, and the servers that it applies to never greet.
+    const PATIENT: Timeouts = Timeouts {
+        lookup: DEADLINE,
+        refused: DEADLINE,
+        greeting: Duration::from_millis(10),
+        probe: DEADLINE,
+    };
+
+    fn connect(server: &str) -> Result<ServerConnection, Failure> {
+        connect_within(server, PATIENT)
+    }
 
     /// Starts a server that responds with `answer`, called with the client's first bytes, if any.
     fn spawn_test_server(answer: fn(&[u8]) -> &'static [u8]) -> String {
@@ -207,9 +234,11 @@ mod tests {
     #[test]
     fn a_refused_connection_is_retried_until_the_deadline() {
         let address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
-        let error = connect_with_retries_until(&address, Instant::now())
-            .err()
-            .unwrap();
+        let no_retry = Timeouts {
+            refused: Duration::ZERO,
+            ..PATIENT
+        };
+        let error = connect_within(&address, no_retry).err().unwrap();
         assert!(
             error
                 .to_string()
@@ -225,9 +254,11 @@ mod tests {
                 let _ = socket.write_all(b"220 late.example\r\n");
             }
         });
-        assert!(
-            connect_with_retries_until(&address, Instant::now() + Duration::from_secs(60)).is_ok()
-        );
+        let greeted = Timeouts {
+            greeting: DEADLINE,
+            ..PATIENT
+        };
+        assert!(connect_within(&address, greeted).is_ok());
     }
 
     #[test]

@@ -14,14 +14,13 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn blocking_work_does_not_stall_a_single_worker_runtime() {
         let task = tokio::spawn(async {
             let (to, receiver) = std::sync::mpsc::channel();
             tokio::spawn(async move { to.send(()) });
-            run_blocking(|| receiver.recv_timeout(Duration::from_secs(10)))
+            run_blocking(|| receiver.recv_timeout(test_support::DEADLINE))
         });
         assert_eq!(task.await.unwrap(), Ok(()));
     }

@@ -296,7 +296,7 @@ mod tests {
         let ahead = std::cell::Cell::new(DAY * 400);
         let wall = || SystemTime::now() + ahead.take();
         let wait = sleep_unless_clock_jumps(RENEWAL_CHECK_INTERVAL, wall);
-        let ended = tokio::time::timeout(Duration::from_secs(60), wait).await;
+        let ended = tokio::time::timeout(test_support::DEADLINE, wait).await;
         assert!(ended.is_ok());
     }
 
@@ -311,15 +311,8 @@ mod tests {
             opened.installation.clone(),
             interval,
         ));
-        let renewed = async {
-            while read_certificate(&edge) == old {
-                tokio::time::sleep(interval).await;
-            }
-        };
-        let time_limit = Duration::from_secs(60);
-        tokio::time::timeout(time_limit, renewed)
-            .await
-            .expect("it is renewed");
+        let is_renewed = || (read_certificate(&edge) != old).then_some(());
+        test_support::eventually("the certificate is renewed", is_renewed).await;
         following.abort();
         NodeTls::load(&edge).unwrap();
     }

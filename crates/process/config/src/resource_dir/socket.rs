@@ -235,12 +235,11 @@ async fn query_node(name: String) -> io::Result<Option<Answer>> {
 mod tests {
     use std::fs;
 
+    use test_support::DEADLINE;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::resource_dir::watch_dir;
-
-    const NODE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn write_domain_resource(dir: &Path, name: &str) {
         let text = format!(
@@ -263,7 +262,7 @@ mod tests {
         let (dir, link) = (tempdir.path().join("dir"), tempdir.path().join("link"));
         write_domain_resource(&dir, "one");
         std::os::unix::fs::symlink(&dir, &link).unwrap();
-        assert_eq!(wait_for_nodes(&dir, NODE_WAIT_TIMEOUT).await.unwrap(), 0);
+        assert_eq!(wait_for_nodes(&dir, DEADLINE).await.unwrap(), 0);
         let mut nodes = Vec::new();
         for path in [&dir, &link] {
             let (files, server) = bind(path).await;
@@ -271,7 +270,7 @@ mod tests {
             nodes.push(files.catalog);
         }
         write_domain_resource(&dir, "two");
-        assert_eq!(wait_for_nodes(&dir, NODE_WAIT_TIMEOUT).await.unwrap(), 2);
+        assert_eq!(wait_for_nodes(&dir, DEADLINE).await.unwrap(), 2);
         for node in &nodes {
             let catalog = node.borrow().clone().unwrap();
             assert!(catalog.inbound_settings_for("two.example").is_some());
@@ -282,11 +281,11 @@ mod tests {
         fs::rename(&dir, tempdir.path().join("old")).unwrap();
         write_domain_resource(&dir, "three");
         let found = async {
-            while wait_for_nodes(&dir, NODE_WAIT_TIMEOUT).await.unwrap() < 2 {
+            while wait_for_nodes(&dir, DEADLINE).await.unwrap() < 2 {
                 sleep(DIR_POLL_INTERVAL).await;
             }
         };
-        timeout(NODE_WAIT_TIMEOUT, found).await.unwrap();
+        timeout(DEADLINE, found).await.unwrap();
     }
 
     #[tokio::test]
@@ -297,22 +296,14 @@ mod tests {
         fs::write(dir.path().join("a.yaml"), text).unwrap();
         let (_files, server) = bind(dir.path()).await;
         tokio::spawn(server.run());
-        let result = wait_for_aliases(dir.path(), NODE_WAIT_TIMEOUT).await;
+        let result = wait_for_aliases(dir.path(), DEADLINE).await;
         assert!(
             matches!(result, Err(NotInEffect::AliasFile(_))),
             "{result:?}"
         );
-        assert_eq!(
-            wait_for_nodes(dir.path(), NODE_WAIT_TIMEOUT).await.unwrap(),
-            1
-        );
+        assert_eq!(wait_for_nodes(dir.path(), DEADLINE).await.unwrap(), 1);
         fs::write(dir.path().join("list"), "root: ann@b.example\n").unwrap();
-        assert_eq!(
-            wait_for_aliases(dir.path(), NODE_WAIT_TIMEOUT)
-                .await
-                .unwrap(),
-            1
-        );
+        assert_eq!(wait_for_aliases(dir.path(), DEADLINE).await.unwrap(), 1);
     }
 
     #[tokio::test]

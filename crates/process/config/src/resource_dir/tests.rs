@@ -22,7 +22,7 @@ type CatalogUpdates = watch::Receiver<Option<Arc<Catalog>>>;
 /// Waits for the next catalog update. Returns the relayed domains and why the config is outdated,
 /// if it is.
 async fn next_update(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
-    let change = tokio::time::timeout(Duration::from_secs(20), updates.changed()).await;
+    let change = tokio::time::timeout(test_support::DEADLINE, updates.changed()).await;
     change.expect("a change is told").unwrap();
     current_domains_and_error(updates)
 }

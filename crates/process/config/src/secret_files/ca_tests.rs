@@ -14,7 +14,8 @@ spec: {domain: shop.example, inbound: {targets: [{host: a.test, tls: Required, c
 
 #[test]
 fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
-    let pair = rpc::pki::generate_ca("test", SystemTime::now(), Duration::from_secs(60)).unwrap();
+    let lifetime = Duration::from_secs(24 * 60 * 60);
+    let pair = rpc::pki::generate_ca("test", SystemTime::now(), lifetime).unwrap();
     let der = keys::parse_certificates(pair.certificate.as_bytes())
         .unwrap()
         .remove(0)
