@@ -56,7 +56,10 @@ pub async fn store_in_inbox(
         recipients: envelope.recipients.iter().map(Mailbox::to_string).collect(),
     };
     inbox.add(stored, content).await.map_err(|error| {
-        tracing::error!(%error, "failed to store a message in the inbox; the message stays in the queue");
+        tracing::error!(
+            %error,
+            "failed to store a message in the inbox; the message stays in the queue"
+        );
         Reply::try_again()
     })
 }

@@ -240,9 +240,13 @@ fn describe_accepted_mail(declared: &CatalogReceiver) -> String {
         Some(catalog) if !catalog.relays_nothing() => {
             let (inbound, networks) = catalog.domain_and_network_counts();
             let accounts = catalog.accounts().count();
-            format!("mail to {inbound} domain(s), and from {networks} network(s) and {accounts} account(s)")
+            format!(
+                "mail to {inbound} domain(s), and from {networks} network(s) and {accounts} \
+                 account(s)"
+            )
         }
-        _ => "no mail at all (add a RelayDomain with -f DIR, or an account with `postroad account add`)"
+        _ => "no mail at all (add a RelayDomain with -f DIR, or an account with `postroad \
+             account add`)"
             .into(),
     }
 }
@@ -309,7 +313,8 @@ fn queue_config(
         node: node.node.into(),
         cluster_id: settings::parse(&installation.cluster_id).ok_or_else(|| {
             Failure::Failed(format!(
-                "invalid cluster ID `{}` in up.json; restore the file, or start over with a different --data directory",
+                "invalid cluster ID `{}` in up.json; restore the file, or start over with a \
+                 different --data directory",
                 installation.cluster_id
             ))
         })?,

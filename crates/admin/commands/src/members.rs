@@ -233,18 +233,24 @@ fn members_json(members: &MembersResponse) -> Value {
         .nodes
         .iter()
         .map(|n| {
-            json!({ "node": n.node, "peer_address": n.peer_address, "client_address": n.client_address, "zone": n.zone,
-                    "machine": n.machine, "state": n.state, "version": n.version, "groups": n.groups, "leads": n.leads,
-                    "silent_ms": n.silent_ms, "full": n.full, "rests_ms": n.rests_ms, "trouble": n.trouble })
+            json!({
+                "node": n.node, "peer_address": n.peer_address,
+                "client_address": n.client_address, "zone": n.zone, "machine": n.machine,
+                "state": n.state, "version": n.version, "groups": n.groups, "leads": n.leads,
+                "silent_ms": n.silent_ms, "full": n.full, "rests_ms": n.rests_ms,
+                "trouble": n.trouble,
+            })
         })
         .collect();
     let groups: Vec<Value> = members
         .groups
         .iter()
         .map(|g| {
-            json!({ "group": g.group, "leader_node": g.leader_node, "term": g.term, "voters": g.voters,
-                    "learners": g.learners, "outgoing": g.outgoing, "placed": g.placed,
-                    "preferred_leader": g.preferred_leader, "lag": g.lag })
+            json!({
+                "group": g.group, "leader_node": g.leader_node, "term": g.term,
+                "voters": g.voters, "learners": g.learners, "outgoing": g.outgoing,
+                "placed": g.placed, "preferred_leader": g.preferred_leader, "lag": g.lag,
+            })
         })
         .collect();
     json!({ "shards": members.shards, "replication_factor": members.replication_factor, "nodes": nodes, "groups": groups,

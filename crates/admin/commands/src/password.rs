@@ -65,7 +65,8 @@ pub fn read_login_password(username: &str, file: Option<&Path>) -> Result<Secret
         Ok(text) if !text.is_empty() => Ok(text.into()),
         _ => from_terminal(username).map_err(|error| {
             Failure::usage(format!(
-                "a password is required for {username}, but no terminal is available to prompt for it ({error}); use --password-file FILE, or set {PASSWORD_ENV_VAR}"
+                "a password is required for {username}, but no terminal is available to \
+                 prompt for it ({error}); use --password-file FILE, or set {PASSWORD_ENV_VAR}"
             ))
         }),
     }

@@ -46,7 +46,10 @@ async fn print_summary(settings: settings::Summary) -> Result<(), Failure> {
         let destinations: Vec<Value> = shown
             .iter()
             .map(|d| {
-                json!({ "destination": d.destination, "waiting": d.waiting, "leased": d.leased, "held": d.held })
+                json!({
+                    "destination": d.destination, "waiting": d.waiting, "leased": d.leased,
+                    "held": d.held,
+                })
             })
             .collect();
         print_json(&json!({

@@ -117,17 +117,22 @@ fn envelope_json(found: &SalvagedMessage) -> Value {
                 .iter()
                 .map(|recipient| {
                     let result = recipient.result.as_ref();
+                    let reply = result.map(|r| {
+                        let text = message::EnhancedCode::prefix_text(&r.enhanced, &r.text);
+                        format!("{} {text}", r.code)
+                    });
                     json!({
                         "address": &*recipient.address,
                         "original_address": recipient.original_address.as_deref(),
                         "verdict": result.map(|r| format!("{:?}", r.verdict)),
-                        "reply": result.map(|r| format!("{} {}", r.code, message::EnhancedCode::prefix_text(&r.enhanced, &r.text))),
+                        "reply": reply,
                     })
                 })
                 .collect();
             json!({
-                "item": id.number, "destination": item.destination.to_string(), "state": format_item_state(&item.state),
-                "attempts": item.attempts, "reason": &*item.reason, "recipients": recipients,
+                "item": id.number, "destination": item.destination.to_string(),
+                "state": format_item_state(&item.state), "attempts": item.attempts,
+                "reason": &*item.reason, "recipients": recipients,
                 "return_path": &**item.envelope_sender(message),
             })
         })

@@ -40,7 +40,9 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
     match settings.output {
         Output::Json => {
             let rejected = rejected.iter().map(|(node, one)| {
-                json!({ "role": node.role, "name": node.name, "key": one.key, "text": one.text })
+                json!({
+                    "role": node.role, "name": node.name, "key": one.key, "text": one.text,
+                })
             });
             print_json(&json!({
                 "nodes": responses.iter().map(node_json).collect::<Value>(),
@@ -151,9 +153,12 @@ fn node_json((address, status): &NodeStatusResult) -> Value {
                             "recent_active": r.recent_active })
                 })
                 .collect();
-            json!({ "group": g.group, "role": g.role, "term": g.term, "leader_node": g.leader_node,
-                    "first_index": g.first_index, "last_index": g.last_index, "committed": g.committed,
-                    "applied": g.applied, "durable_applied": g.durable_applied, "replicas": replicas })
+            json!({
+                "group": g.group, "role": g.role, "term": g.term, "leader_node": g.leader_node,
+                "first_index": g.first_index, "last_index": g.last_index,
+                "committed": g.committed, "applied": g.applied,
+                "durable_applied": g.durable_applied, "replicas": replicas,
+            })
         })
         .collect();
     json!({

@@ -133,7 +133,10 @@ async fn show_dns_check(State(console): State<ConsoleState>, uri: Uri) -> Respon
             page_response(&console, page, Ok(content))
         }
         Err(Failure::Usage(text)) => {
-            let content = html! { (render_dns_check_form(name)) (web::notice(StatusTone::Warn, render_cli_text(&text))) };
+            let content = html! {
+                (render_dns_check_form(name))
+                (web::notice(StatusTone::Warn, render_cli_text(&text)))
+            };
             page_response(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
         }
         Err(failure) => page_response(&console, page, Err(failure)),

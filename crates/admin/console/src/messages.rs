@@ -106,7 +106,9 @@ pub(super) async fn show_event_search(State(console): State<ConsoleState>, uri: 
             @if follows {
                 p.muted { "New events appear automatically." }
             } @else if can_follow {
-                @let target = page::url_keeping_params("/messages", &params, &SEARCH_FORM_FIELDS, &[("follow", "1")]);
+                @let target = page::url_keeping_params(
+                    "/messages", &params, &SEARCH_FORM_FIELDS, &[("follow", "1")],
+                );
                 p { a href=(target) { "Follow new events" } }
             }
             div id="events" data-live { (render_results(&found, &params, is_filtered)) }
@@ -260,7 +262,8 @@ fn render_results(found: &EventPage, params: &FormParams, is_filtered: bool) -> 
                     }
                     small { "from " (text::non_empty_or(&event.sender, "<>")) }
                     @if let Some(labels) = &event.labels {
-                        small { (truncate_text(&text::format_subject_and_tags(labels), REASON_CHARS_MAX)) }
+                        @let labels = text::format_subject_and_tags(labels);
+                        small { (truncate_text(&labels, REASON_CHARS_MAX)) }
                     }
                 }
                 td { (status_badge(event.kind.as_str())) }
@@ -274,10 +277,13 @@ fn render_results(found: &EventPage, params: &FormParams, is_filtered: bool) -> 
     } else {
         "No mail yet."
     };
-    let hint = html! { "Mail that the relay rejected during the SMTP session appears only in the relay's log." };
+    let hint = html! {
+        "Mail that the relay rejected during the SMTP session appears only in the relay's log."
+    };
     html! {
         @for gap in &found.gaps {
-            (web::notice(StatusTone::Warn, html! { (capitalized(&text::format_event_detail(gap))) }))
+            @let detail = capitalized(&text::format_event_detail(gap));
+            (web::notice(StatusTone::Warn, html! { (detail) }))
         }
         @if found.events.is_empty() {
             (web::empty(title, hint))

@@ -145,7 +145,7 @@ pub(super) async fn show_overview(
             @for problem in &problems { (problem) }
             h2 { "Last 24 hours" }
             @match &report_with_event_kinds {
-                Ok(report_with_event_kinds) => { (render_traffic(report_with_event_kinds, since_ms)) }
+                Ok(report) => { (render_traffic(report, since_ms)) }
                 Err(failure) => { (page::error_notice(failure)) }
             }
             h2 { "Queue" }

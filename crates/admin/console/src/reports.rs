@@ -57,7 +57,10 @@ async fn show_report(State(console): State<ConsoleState>, uri: Uri) -> Response 
             page_response(&console, page, Ok(content))
         }
         Err(Failure::Usage(text)) => {
-            let content = html! { (render_filter_form(&params)) (web::notice(StatusTone::Bad, html! { (text) })) };
+            let content = html! {
+                (render_filter_form(&params))
+                (web::notice(StatusTone::Bad, html! { (text) }))
+            };
             page_response(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
         }
         Err(failure) => page_response(&console, page, Err(failure)),
@@ -261,10 +264,13 @@ fn render_report(params: &FormParams, query: &ReportQuery, table: &ReportTable) 
         } @else {
             div.stats {
                 @for (name, kinds) in &COUNT_COLUMNS[..4] {
-                    (web::stat(name, &web::format_number(count_events_of_kinds(total, kinds)), &all.messages_page_url(kinds)))
+                    @let count = web::format_number(count_events_of_kinds(total, kinds));
+                    (web::stat(name, &count, &all.messages_page_url(kinds)))
                 }
-                (web::stat("Bounce rate", &format_bounce_rate(total), &all.messages_page_url(BOUNCED_KINDS)))
-                (web::stat("Median delay", &format_latency_percentile(total, 50.0), &all.messages_page_url(DELIVERED_KINDS)))
+                @let rate = format_bounce_rate(total);
+                (web::stat("Bounce rate", &rate, &all.messages_page_url(BOUNCED_KINDS)))
+                @let median = format_latency_percentile(total, 50.0);
+                (web::stat("Median delay", &median, &all.messages_page_url(DELIVERED_KINDS)))
             }
             (render_breakdown_table(params, query.group_by[0], table, &all))
             h2 { "Bounce reasons" }

@@ -192,7 +192,8 @@ fn lock(data: &Path) -> Result<File, Failure> {
         .map_err(|e| io_failure("open", &path, e))?;
     running::lock(&file).map_err(|_| {
         Failure::Failed(format!(
-            "data directory {} is in use by another `postroad up` or `postroad dev` process; stop that process, or specify a different --data directory",
+            "data directory {} is in use by another `postroad up` or `postroad dev` process; \
+             stop that process, or specify a different --data directory",
             data.display()
         ))
     })?;
@@ -280,7 +281,8 @@ fn bind_free_port() -> Result<TcpListener, Failure> {
         .find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok())
         .ok_or_else(|| {
             Failure::Failed(format!(
-                "no free port on 127.0.0.1 in the range {} to {}; check that the loopback interface is up",
+                "no free port on 127.0.0.1 in the range {} to {}; check that the loopback \
+                 interface is up",
                 RANDOM_PORT_RANGE.start, RANDOM_PORT_RANGE.end
             ))
         })

@@ -57,7 +57,8 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     });
     known.ok_or_else(|| {
         format!(
-            "invalid listen address `{text}`: expected ADDRESS:PORT, such as 127.0.0.1:2525, [::1]:2525, or :2525 for all interfaces"
+            "invalid listen address `{text}`: expected ADDRESS:PORT, such as 127.0.0.1:2525, \
+             [::1]:2525, or :2525 for all interfaces"
         )
     })
 }

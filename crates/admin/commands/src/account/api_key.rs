@@ -115,11 +115,14 @@ async fn add(settings: &AccountKey, dir: &Path) -> Result<(), Failure> {
     let hash = key.to_hash().to_string();
     wanted.api_keys.insert(0, hash.clone());
     let change = |text: &str| yaml_edit::with_api_key_hash(text, &hash);
-    let file = directory.edit_account(&account, &change, Some(&wanted)).map_err(|failure| {
-        Failure::Failed(format!(
-            "{failure}\nWithout -f, this command prints a key and the hash to add to `apiKeyHashes`"
-        ))
-    })?;
+    let file = directory
+        .edit_account(&account, &change, Some(&wanted))
+        .map_err(|failure| {
+            Failure::Failed(format!(
+                "{failure}\nWithout -f, this command prints a key and the hash to add to \
+                 `apiKeyHashes`"
+            ))
+        })?;
     directory.warn_without_http_listener();
     drop(directory);
     let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;

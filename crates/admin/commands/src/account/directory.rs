@@ -94,7 +94,8 @@ impl AccountFileDirectory {
         let found = self.accounts().find(|(one, _)| *one == key);
         found.map(|(_, body)| body).ok_or_else(|| {
             Failure::Failed(format!(
-                "{} contains no account {} in namespace {}; list the accounts with `postroad account list -f DIR`",
+                "{} contains no account {} in namespace {}; list the accounts with `postroad \
+                 account list -f DIR`",
                 self.path.display(),
                 key.name,
                 key.namespace

@@ -331,11 +331,16 @@ async fn drop_previous_password(
 fn list_accounts(settings: &AccountList) -> Result<(), Failure> {
     let directory = AccountFileDirectory::read(&settings.files)?;
     if settings.output == Output::Json {
-        let all: Vec<Value> = directory.accounts().map(|(key, body)| {
-            json!({ "namespace": &*key.namespace, "name": &*key.name, "username": body.username,
-                    "senders": body.senders, "suspended": body.suspended, "passwords": body.verifiers.len(),
-                    "api_keys": api_key_fingerprints(&body) })
-        }).collect();
+        let all: Vec<Value> = directory
+            .accounts()
+            .map(|(key, body)| {
+                json!({
+                    "namespace": &*key.namespace, "name": &*key.name, "username": body.username,
+                    "senders": body.senders, "suspended": body.suspended,
+                    "passwords": body.verifiers.len(), "api_keys": api_key_fingerprints(&body),
+                })
+            })
+            .collect();
         print_json(&json!({ "accounts": all }));
         return Ok(());
     }

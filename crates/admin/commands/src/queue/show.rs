@@ -202,17 +202,25 @@ fn message_json(message: Ulid, response: &ShowResponse) -> Value {
         .iter()
         .map(|recipient| {
             let result = recipient.result.as_ref().map(|result| {
-                json!({ "verdict": result.verdict().as_str_name(), "code": result.code, "enhanced": result.enhanced,
-                        "text": result.text, "remote_host": result.remote_host,
-                        "remote_address": result.remote_address, "ambiguous": result.ambiguous })
+                json!({
+                    "verdict": result.verdict().as_str_name(), "code": result.code,
+                    "enhanced": result.enhanced, "text": result.text,
+                    "remote_host": result.remote_host, "remote_address": result.remote_address,
+                    "ambiguous": result.ambiguous,
+                })
             });
-            json!({ "item": recipient.item.as_ref().map_or(0, |i| i.number), "address": recipient.address,
-                    "original_address": Some(&recipient.original_address).filter(|it| !it.is_empty()),
-                    "result": result })
+            json!({
+                "item": recipient.item.as_ref().map_or(0, |i| i.number),
+                "address": recipient.address,
+                "original_address": Some(&recipient.original_address).filter(|it| !it.is_empty()),
+                "result": result,
+            })
         })
         .collect();
     let origin = response.origin.as_ref().map(|origin| {
-        json!({ "client_address": origin.client_address, "helo": origin.helo, "edge": origin.edge })
+        json!({
+            "client_address": origin.client_address, "helo": origin.helo, "edge": origin.edge,
+        })
     });
     let items = response.items.iter().map(|item| {
         let is_submitter = item.tenant == response.submitter_tenant;

@@ -257,8 +257,9 @@ pub fn to_json(finding: &DelayFinding, now: u64) -> Value {
     let constraint = finding.binding.as_ref().map(|binding| {
         let until_ms = (binding.left_ms > 0).then_some(now.saturating_add(binding.left_ms));
         json!({
-            "kind": constraint_kind_name(binding), "text": binding.text, "set_by": binding.set_by, "until_ms": until_ms,
-            "per_hour": binding.per_hour, "nodes": finding.constrained_nodes,
+            "kind": constraint_kind_name(binding), "text": binding.text,
+            "set_by": binding.set_by, "until_ms": until_ms, "per_hour": binding.per_hour,
+            "nodes": finding.constrained_nodes,
         })
     });
     let retry = finding.failures.as_ref().map(|failed| {

@@ -128,7 +128,10 @@ async fn find_suppressions(
         Some(tenant) => vec![tenant.clone()],
         None => names::fetch_tenant_names(client).await.unwrap_or_else(|| {
             let default = resource::DEFAULT_NAMESPACE;
-            eprintln!("postroad: warning: only the suppression list of tenant {default} was searched; use --tenant to search another tenant's list");
+            eprintln!(
+                "postroad: warning: only the suppression list of tenant {default} was \
+                 searched; use --tenant to search another tenant's list"
+            );
             vec![default.to_owned()]
         }),
     };

@@ -63,7 +63,11 @@ pub async fn render_webhook_table(
                 td { (state_badge(sink)) }
                 td.num { (format_time_span(sink.lag_ms)) }
                 td.num { (web::format_number(sink.sent)) }
-                td.num { a href=(webhook_page_url(name)) { (web::format_number(sink.dead_letters as u64)) } }
+                td.num {
+                    a href=(webhook_page_url(name)) {
+                        (web::format_number(sink.dead_letters as u64))
+                    }
+                }
                 td.wide { (sink.problem.as_deref().unwrap_or_default()) }
             }
         }

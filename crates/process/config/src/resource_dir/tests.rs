@@ -261,17 +261,22 @@ fn every_resource_in_the_manual_compiles() {
 fn domains_of_account(document: &str) -> Vec<(String, String)> {
     let account: serde_json::Value = serde_saphyr::from_str(document).unwrap();
     let senders = account["spec"]["senders"].as_array().cloned();
-    let files = senders.into_iter().flatten().enumerate().map(|(n, sender)| {
-        let sender = sender.as_str().unwrap();
-        let relay_domain_yaml = sender.rsplit('@').next().unwrap();
-        let namespace = account["metadata"]["namespace"].as_str();
-        let text = format!(
-            "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}, namespace: {}}}\n\
-             spec: {{domain: '{relay_domain_yaml}', outbound: {{}}}}\n",
-            namespace.unwrap_or("default")
-        );
-        (format!("d{n}.yaml"), text)
-    });
+    let files = senders
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .map(|(n, sender)| {
+            let sender = sender.as_str().unwrap();
+            let relay_domain_yaml = sender.rsplit('@').next().unwrap();
+            let namespace = account["metadata"]["namespace"].as_str();
+            let text = format!(
+                "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
+                 metadata: {{name: d{n}, namespace: {}}}\n\
+                 spec: {{domain: '{relay_domain_yaml}', outbound: {{}}}}\n",
+                namespace.unwrap_or("default")
+            );
+            (format!("d{n}.yaml"), text)
+        });
     files.collect()
 }
 
