@@ -62,7 +62,7 @@ impl ClusterConfigStatus {
     ///
     /// # Errors
     /// A delivery node would ignore one of the entries.
-    pub fn check_entries_can_take_effect(
+    pub(crate) fn check_entries_can_take_effect(
         &self,
         entries: &[SuppressionEntry],
     ) -> Result<(), Failure> {

@@ -97,7 +97,7 @@ impl SenderCounts {
         }
     }
 
-    /// Returns the sum over the last [`WINDOW_MS`].
+    /// Returns the sum over the last 24 hours.
     pub fn last_day(&self, now_ms: u64) -> Counts {
         sum(&self.hours, WINDOW_MS, now_ms)
     }

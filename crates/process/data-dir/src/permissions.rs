@@ -42,7 +42,7 @@ pub struct DataDirKind {
 }
 
 /// The data directory of `postroad up`.
-pub const UP_DATA_DIR: DataDirKind = DataDirKind {
+pub(crate) const UP_DATA_DIR: DataDirKind = DataDirKind {
     marker_file: "up.json",
     names: &[
         "DEV",

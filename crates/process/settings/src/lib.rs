@@ -54,7 +54,7 @@ pub use config::{Apply, ConfigCommand, ConfigStatus, Get, PruneMode};
 pub use console::{Console, WebListen};
 pub use delivery::{Delivery, ResolverFlags};
 pub use dev::{DEV_DATA_DEFAULT, Dev};
-pub use dkim::{DEFAULT_DKIM_SELECTOR, DkimCommand, KeyAlgorithm};
+pub use dkim::{DEFAULT_DKIM_SELECTOR, DkimCommand, DkimGenerate, KeyAlgorithm};
 pub use doctor::Doctor;
 pub use edge::Edge;
 pub use filter::{Filter, MessageSelector};

@@ -3,7 +3,7 @@
 //! The command knows only the directory, and a node may not be able to write there. So a node
 //! listens on an abstract Unix socket (Linux only) that is named after the directory's device and
 //! inode. The name ends with a random number, so that no other user can take it first and hide the
-//! node. On each connection the node reads the directory, writes one JSON [`Answer`], and closes.
+//! node. On each connection the node reads the directory, writes one JSON `Answer`, and closes.
 //! It reads nothing from the socket.
 
 use std::collections::BTreeSet;
