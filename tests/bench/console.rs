@@ -138,7 +138,7 @@ async fn send_and_time_delivery(cluster: &Cluster, hop: &FakeNextHop, count: u64
         ..MailWorkload::new(count, &[RECIPIENT_DOMAIN])
     };
     LoadGenerator::start(&cluster.edges, load)
-        .wait_until_done(BENCH_STEP_TIMEOUT)
+        .wait_until_done()
         .await?;
     while (hop.distinct_message_count() as u64) < first + count {
         ensure!(
@@ -165,7 +165,7 @@ pub async fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()
     )?;
     cluster.spawn_node("queue-1")?;
     cluster.wait_until_ready("queue-1").await?;
-    cluster.terminate("queue-1", BENCH_STEP_TIMEOUT).await?;
+    cluster.terminate("queue-1").await?;
     let began = Instant::now();
     let old = fill::fill_history(
         &cluster.data_dir("queue-1").join("history"),

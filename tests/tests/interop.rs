@@ -60,15 +60,11 @@ mod verifiers;
 #[path = "interop/world.rs"]
 mod world;
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use dialogue::SmtpSession;
+use harness::wait::poll_until;
 use report::Dsn;
 use world::{TestEnv, TestEnvOptions};
-
-/// Timeout for undelayed mail to arrive on a busy machine.
-const MAIL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test in a new environment, unless interop tests are skipped.
 fn with_test_env(spec: TestEnvOptions, test: impl FnOnce(&mut TestEnv) -> Result<()>) {
@@ -108,9 +104,7 @@ fn swaks_message_arrives_unchanged() {
             "alice@example.com",
             &sent,
         )?;
-        let got = world
-            .wait_for_messages("alice", 1, MAIL_ARRIVAL_TIMEOUT)?
-            .remove(0);
+        let got = world.wait_for_messages("alice", 1)?.remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
         ensure!(got.ends_with(&sent), "the content was changed:\n{text}");
         let before = &text[..text.len() - sent.len()];
@@ -134,7 +128,7 @@ fn connections_from_and_to_postfix_are_reused() {
     const MESSAGE_COUNT: usize = 60;
     with_test_env(TestEnvOptions::default(), |world| {
         world.send_with_smtp_source(world.client_postfix(), MESSAGE_COUNT)?;
-        world.wait_for_messages("alice", MESSAGE_COUNT, MAIL_ARRIVAL_TIMEOUT)?;
+        world.wait_for_messages("alice", MESSAGE_COUNT)?;
         let front = world.client_postfix_log();
         ensure!(
             front.contains("conn_use="),
@@ -174,9 +168,7 @@ fn eight_bit_body_and_utf8_addresses_are_relayed() {
         sent.extend([b'8', 0xe9, 0xff, 0x80, b'\n']);
         dialogue.send_content(&sent)?;
         dialogue.expect("QUIT", 221)?;
-        let got = world
-            .wait_for_messages("joerg", 1, MAIL_ARRIVAL_TIMEOUT)?
-            .remove(0);
+        let got = world.wait_for_messages("joerg", 1)?.remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
         ensure!(got.ends_with(&sent), "the content was changed:\n{text}");
         ensure!(
@@ -205,10 +197,8 @@ fn one_rejected_recipient_of_many_is_bounced() {
         dialogue.send_content(&fragile_message("refused"))?;
         dialogue.expect("QUIT", 221)?;
         // Postfix writes one file for each recipient, all of them into one mailbox here.
-        world.wait_for_messages("users", 40, MAIL_ARRIVAL_TIMEOUT)?;
-        let got = world
-            .wait_for_messages("sender", 1, MAIL_ARRIVAL_TIMEOUT)?
-            .remove(0);
+        world.wait_for_messages("users", 40)?;
+        let got = world.wait_for_messages("sender", 1)?.remove(0);
         let report = Dsn::parse(&got)?;
         ensure!(
             report.return_path == "<>",
@@ -261,9 +251,7 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
         )?;
         let expected = "exceeds size limit";
         ensure!(
-            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
-                .client_postfix_log()
-                .contains(expected)),
+            poll_until(|| world.client_postfix_log().contains(expected)),
             "Postfix did not find it too large for us"
         );
         // Small enough for the edge, but too large for the next hop.
@@ -275,9 +263,7 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
             "alice@example.com",
             &medium,
         )?;
-        let got = world
-            .wait_for_messages("sender", 1, MAIL_ARRIVAL_TIMEOUT)?
-            .remove(0);
+        let got = world.wait_for_messages("sender", 1)?.remove(0);
         let report = Dsn::parse(&got)?;
         report.expect_field("Final-Recipient", "rfc822; alice@example.com")?;
         report.expect_field("Action", "failed")?;
@@ -297,7 +283,7 @@ fn greylisted_message_is_deferred_and_delivered_on_retry() {
             &sent,
         )?;
         ensure!(
-            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
+            poll_until(|| world
                 .run_queue_command(&["list", "--state", "waiting", "-o", "json"])
                 .is_ok_and(|list| list.contains("Greylisted"))),
             "it does not wait for its next attempt with Postfix's words: {:?}",
@@ -311,20 +297,14 @@ fn greylisted_message_is_deferred_and_delivered_on_retry() {
         // Each Postfix process reads its tables only once, so wait until the relay closes its idle
         // connection. Expect two disconnects, because the first was the test's own.
         ensure!(
-            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
-                .next_hop_log()
-                .matches(": disconnect from")
-                .count()
-                >= 2),
+            poll_until(|| world.next_hop_log().matches(": disconnect from").count() >= 2),
             "an idle connection stays open"
         );
         world.run_queue_command(&["retry", "--recipient", "grey@example.com", "--yes"])?;
-        let got = world
-            .wait_for_messages("alice", 1, MAIL_ARRIVAL_TIMEOUT)?
-            .remove(0);
+        let got = world.wait_for_messages("alice", 1)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         ensure!(
-            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
+            poll_until(|| world
                 .run_queue_command(&["list"])
                 .is_ok_and(|list| !list.contains("grey@"))),
             "it is still in the queue"

@@ -1,7 +1,7 @@
 //! End-to-end tests of `postroad up` with the real binary, real sockets and a mock next hop.
 
 use std::io::{BufRead, BufReader, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 mod accounts;
 #[path = "up/backup.rs"]
@@ -52,6 +52,7 @@ mod verified;
 mod version_4;
 mod world;
 
+use harness::wait::{wait_for_text, wait_until};
 use world::{MockSmtpServer, TestEnv, strip_trace_headers};
 
 /// A test message with LF line endings and content that a faulty relay might alter: folding,
@@ -120,9 +121,7 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
             .iter()
             .all(|g| durable(g) > 0 && Some(durable(g)) == g["applied"].as_u64())
     };
-    while !flushed(&status()) {
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait_until(|| flushed(&status()));
 
     assert!(up.stop().success());
     // The exit code tells scripts that the relay is not running.
@@ -141,9 +140,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
         let summary: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
         summary[state].as_u64().unwrap()
     };
-    while waits("waiting") == 0 {
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| waits("waiting") > 0);
     let counted = || {
         let all = env.http_get("/metrics");
         let lines = all.lines();
@@ -152,9 +149,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
         counts.sum::<f64>()
     };
     // Wait for the gauge of queued messages, which the shard leader updates every second.
-    while counted() != 1.0 {
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| counted() == 1.0);
     assert_list_truncation_flag(&env);
     let refused = env.run_postroad(&["queue", "drop", "--all"]);
     assert_eq!(refused.status.code(), Some(2), "nobody said --yes");
@@ -173,9 +168,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
         strip_trace_headers(&sink.next_message(), "Subject:"),
         lf_to_crlf(MESSAGE)
     );
-    while waits("messages") > 0 {
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| waits("messages") == 0);
     assert!(sink.is_silent_for(Duration::from_millis(300)));
     assert!(up.stop().success());
 }
@@ -206,12 +199,10 @@ fn next_hop_530_defers_mail_and_queue_list_shows_reply() {
     let up = env.start_relay(&[]);
     env.send_message(b"Subject: password\n\nNo umlaut.\n");
     let listed = || String::from_utf8(env.run_postroad(&["queue", "list"]).stdout).unwrap();
-    let until = Instant::now() + Duration::from_secs(60);
-    while !listed().contains("530 5.7.0 Authentication required") {
-        assert!(Instant::now() < until, "{}", listed());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    assert!(listed().contains("b@example.com"));
+    let listed = wait_for_text(listed, |text| {
+        text.contains("530 5.7.0 Authentication required")
+    });
+    assert!(listed.contains("b@example.com"));
     let counted = "postroad_setup_refusals_total{code=\"530\"} 1";
     assert!(env.http_get("/metrics").contains(counted));
     assert!(up.stop().success());

@@ -11,10 +11,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{ExternalMailServer, KubernetesCluster, POSTROAD_IMAGE};
+use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 
 /// Namespace of the application.
 pub const APP_NAMESPACE: &str = "shop";
@@ -164,7 +165,7 @@ pub fn relay_domain_manifest(namespace: &str, name: &str) -> String {
 /// Waits until every edge replies with `code` to a login with this password.
 fn wait_for_login_reply(relay: &Relay<'_>, password: &str, code: &str) -> Result<()> {
     let what = format!("every edge says {code}");
-    relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
+    relay.poll_until_ok(&what, hang_timeout(), || {
         for pod in relay.pod_names("edgepool")? {
             let application = application(relay.edge_pod_address(&pod)?, password);
             let answer = application.log_in()?;
@@ -211,11 +212,11 @@ fn account_survives_password_rotation_and_cannot_spoof() {
         wait_for_login_reply(&relay, "wrong", "535")?;
 
         let sent = send_during_password_rotation(&relay)?;
-        mail_server.wait_for_messages("anna", sent, SHORT_TIMEOUT)?;
+        mail_server.wait_for_messages("anna", sent)?;
         assert_foreign_senders_rejected(&relay)?;
         assert_service_account_token_login(&relay)?;
         assert_pod_sends_with_projected_token(&relay)?;
-        mail_server.wait_for_messages("anna", sent + 1, SHORT_TIMEOUT)?;
+        mail_server.wait_for_messages("anna", sent + 1)?;
 
         cluster.kubectl(&["-n", APP_NAMESPACE, "delete", "secret", "smtp"])?;
         wait_for_login_reply(&relay, "second", "535")?;
@@ -248,7 +249,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
         let before = count();
         relay.poll_until_ok(
             "the application has the new password",
-            SHORT_TIMEOUT,
+            hang_timeout(),
             || {
                 ensure!(count() > before + 1, "{} messages", count());
                 Ok(())
@@ -358,7 +359,7 @@ fn assert_pod_sends_with_projected_token(relay: &Relay<'_>) -> Result<()> {
     });
     cluster.kubectl_apply(&trusted.to_string())?;
     cluster.kubectl_apply(&pod.to_string())?;
-    let phase = relay.poll_until_ok("the pod has ended", SHORT_TIMEOUT, || {
+    let phase = relay.poll_until_ok("the pod has ended", hang_timeout(), || {
         let phase = cluster.get_jsonpath(APP_NAMESPACE, "pod/send", "{.status.phase}")?;
         ensure!(phase == "Succeeded" || phase == "Failed", "{phase}");
         Ok(phase)

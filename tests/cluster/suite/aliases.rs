@@ -1,9 +1,10 @@
 //! Alias files in Secrets.
 
 use anyhow::{Result, ensure};
+use harness::wait::hang_timeout;
 use serde_json::json;
 
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::traffic::wait_until_accepted;
 use crate::{operator, smtp};
 
@@ -21,7 +22,7 @@ fn apply_secret(relay: &Relay<'_>, last_line: &str) -> Result<()> {
 }
 
 fn wait_for_secret_error(relay: &Relay<'_>, text: &str) -> Result<()> {
-    relay.poll_until_ok("the status names the error", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the status names the error", hang_timeout(), || {
         let path = "{.status.conditions[?(@.type=='CredentialsReady')].message}";
         let message = relay.get_jsonpath(DOMAIN, path)?;
         ensure!(message.contains(text), "{message}");
@@ -30,7 +31,7 @@ fn wait_for_secret_error(relay: &Relay<'_>, text: &str) -> Result<()> {
 }
 
 fn wait_for_reply(relay: &Relay<'_>, recipient: &str, code: &str) -> Result<()> {
-    relay.poll_until_ok(&format!("{recipient} gets {code}"), SHORT_TIMEOUT, || {
+    relay.poll_until_ok(&format!("{recipient} gets {code}"), hang_timeout(), || {
         let reply = smtp::probe_rcpt_reply(relay.edge_address()?, "a@origin.test", recipient)?;
         ensure!(reply.starts_with(code), "{reply}");
         Ok(())

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::readme::manual_shell_block;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::smtp::Session;
 use crate::traffic::BackgroundMailTraffic;
 use crate::{administrator, operator};
@@ -84,7 +85,7 @@ fn user_ca_is_added_and_removed_despite_operator_crashes() {
             &json!({"internalTLS": {"caSecretName": "missing"}}),
         )?;
         let show = manual_shell_block(DOC_PAGE_PATH, "\n## If a rotation is stuck\n", 0)?;
-        relay.poll_until_ok("the missing Secret is reported", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the missing Secret is reported", hang_timeout(), || {
             let message = cluster.run_shell(&show)?;
             ensure!(message.contains("not found; create it"), "{message}");
             Ok(())
@@ -136,7 +137,7 @@ fn an_invalid_pool_does_not_hold_up_a_rotation() {
             {"name": "b", "protocol": "SMTP", "port": 26, "tls": {"issuerRef": {"name": "b"}}},
         ]);
         relay.patch_spec("edgepool", &json!({"listeners": two_issuers}))?;
-        relay.kubectl_wait("edgepool/postroad", "condition=Stalled", SHORT_TIMEOUT)?;
+        relay.kubectl_wait("edgepool/postroad", "condition=Stalled", hang_timeout())?;
         let outcome = rotate_ca(&relay);
         relay.patch_spec("edgepool", &json!({"listeners": before}))?;
         outcome
@@ -205,7 +206,7 @@ fn read_mounted_files(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<S
             "kubelet/pods/{uid}/volumes/kubernetes.io~projected/pki/{file}"
         ));
         // A read can race with the kubelet swapping the directory.
-        relay.poll_until_ok("the file is mounted", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the file is mounted", hang_timeout(), || {
             Ok(fs::read_to_string(&path)?)
         })
     };
@@ -239,7 +240,7 @@ fn deleted_ca_is_replaced_on_every_node_under_load() {
         ensure!(!before.is_empty(), "the status says no end of the CA");
         let start = Instant::now();
         relay.kubectl(&["delete", "secret", "postroad-ca"])?;
-        relay.poll_until_ok("there is another CA", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("there is another CA", hang_timeout(), || {
             let after = relay.get_jsonpath("relaycluster/postroad", CA_EXPIRY_PATH)?;
             ensure!(after != before, "{after}");
             Ok(())

@@ -12,16 +12,14 @@ use harness::child::run;
 use harness::kubernetes::TEST_HOST_IP;
 use harness::process::disk::SmallDisk;
 use harness::process::{FakeNextHop, FinalDotVerdict, LoadGenerator, MailWorkload, check_delivery};
+use harness::wait::hang_timeout;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::relay::{IMAGE_UID, MAIL_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{IMAGE_UID, MAIL_NAMESPACE, Relay};
 use crate::traffic::create_relay_domain;
 
 const POOLS: [&str; 2] = ["edgepool", "deliverypool"];
-/// Time allowed for a pool to change its size once. It covers four measurements or the 30 s
-/// scale-down delay, plus the start of a pod.
-const STEP_TIMEOUT: Duration = Duration::from_secs(150);
 /// Time that a delivery pool would need to scale up: three measurements, and one to spare.
 const THROTTLED_TIME: Duration = Duration::from_secs(40);
 
@@ -45,7 +43,7 @@ impl SizeLog {
     }
 
     fn wait_for(&self, relay: &Relay<'_>, what: &str, wanted: [&[u32]; 2]) -> Result<()> {
-        relay.poll_until_ok(what, STEP_TIMEOUT, || {
+        relay.poll_until_ok(what, hang_timeout(), || {
             let sizes = self.update(relay)?;
             let events = pool_events(relay)?;
             ensure!(sizes == wanted, "edges and delivery: {sizes:?}\n{events}");
@@ -104,7 +102,7 @@ fn a_burst_scales_pools_up_and_down_but_throttled_mail_does_not() {
             let _inside = runtime.enter();
             LoadGenerator::start_with_addresses(vec![relay.edge_address()?], load)
         };
-        runtime.block_on(client.wait_for_acks(36, SHORT_TIMEOUT))?;
+        runtime.block_on(client.wait_for_acks(36))?;
         for (pool, max) in POOLS.into_iter().zip([4, 2]) {
             let range = json!({"minReplicas": 1, "maxReplicas": max, "scaleDownAfterSeconds": 30});
             relay.patch_spec(pool, &json!({"autoscaling": range}))?;
@@ -139,7 +137,7 @@ fn a_burst_scales_pools_up_and_down_but_throttled_mail_does_not() {
         sizes.wait_for(&relay, "delivery scales up", [&[1, 2], &[1, 2]])?;
         runtime.block_on(client.stop());
         sizes.wait_for(&relay, "both scale down", [&[1, 2, 1], &[1, 2, 1]])?;
-        let tally = relay.poll_until_ok("all mail arrives", SHORT_TIMEOUT, || {
+        let tally = relay.poll_until_ok("all mail arrives", hang_timeout(), || {
             let tally = check_delivery(&client, &[&sink], &[]);
             ensure!(tally.lost.is_empty(), "{tally}");
             Ok(tally)
@@ -147,7 +145,7 @@ fn a_burst_scales_pools_up_and_down_but_throttled_mail_does_not() {
         ensure!(tally.describe_violation().is_none(), "{tally}");
         eprintln!("{tally}; up and down in {:?}", start.elapsed());
 
-        relay.poll_until_ok("each step is explained", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("each step is explained", hang_timeout(), || {
             let events = pool_events(&relay)?;
             for kind in ["EdgePool", "DeliveryPool"] {
                 for step in [
@@ -210,7 +208,7 @@ fn a_filling_queue_volume_is_expanded_once() {
 
         let filler = disk.path().join("filler");
         run(Command::new("fallocate").args(["-l", "1400M"]).arg(filler))?;
-        cluster.poll_until_ok("the claim grows", SHORT_TIMEOUT, || check_request("3Gi"))?;
+        cluster.poll_until_ok("the claim grows", hang_timeout(), || check_request("3Gi"))?;
         // The changed claim triggers a reconcile at once, which must wait for the expansion.
         std::thread::sleep(Duration::from_secs(5));
         check_request("3Gi")?;

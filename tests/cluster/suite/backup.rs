@@ -6,11 +6,12 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use harness::kubernetes::ExternalMailServer;
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::dkim::{FAST_CLOCK_ANNOTATION, SigningTestDomain, TEST_DNS_ZONE, TEST_HOST_CIDR};
 use crate::readme::section;
-use crate::relay::{EDGE_POD_PORT, POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{EDGE_POD_PORT, POD_STARTUP_TIMEOUT, Relay};
 use crate::terminal::TempDirShell;
 use crate::{operator, smtp};
 
@@ -101,7 +102,7 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
 
         ensure!(active()? == before, "the selectors changed");
         ensure!(field("secret/own", "{.data.password}")? == "a2VwdA==");
-        terminal.run("kubectl -n backup wait --for=condition=Programmed --timeout=2m relaydomains,dkimkeys --all")?;
+        terminal.run("kubectl -n backup wait --for=condition=Programmed --timeout=5m relaydomains,dkimkeys --all")?;
         // Connect to the pod directly. Through the Service, the client would have the node's
         // address, which may not relay.
         let edges = "--selector=app.kubernetes.io/component=edge";
@@ -111,7 +112,7 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         let edge = SocketAddr::new(address.parse()?, EDGE_POD_PORT);
         let from = format!("alice@{name}");
         let message = format!("From: {from}\r\nSubject: restored\r\n\r\nOne line.");
-        cluster.poll_until_ok("the relay accepts mail", SHORT_TIMEOUT, || {
+        cluster.poll_until_ok("the relay accepts mail", hang_timeout(), || {
             let answer = smtp::send_message(edge, &from, "anna@world.test", &message)?;
             ensure!(answer.starts_with("250"), "{answer}");
             Ok(())

@@ -7,11 +7,12 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
 use harness::child::{Process, run};
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::authority::{check_edge_cert_issuer, read_secret_certificate, run_in_dir};
 use crate::readme::manual_shell_block;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::smtp::Session;
 
 const MANUAL_PAGE: &str = "docs/operations/certificates.md";
@@ -81,7 +82,7 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
         relay.kubectl(&["label", own, "postroad.dev/pool-"])?;
         relay.kubectl(&["delete", node])?;
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": null}))?;
-        relay.poll_until_ok("the node certificate is back", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the node certificate is back", hang_timeout(), || {
             relay.kubectl(&["get", node]).map(drop)
         })?;
         relay.kubectl(&["label", own, "postroad.dev/pool=postroad"])?;
@@ -115,7 +116,7 @@ fn cert_manager_installed_later_issues_smtp_certificate_and_ca() {
         wait_for_valid_certificate(&relay, &trusted, "mail.example.com")?;
 
         cluster.kubectl(&["apply", "--server-side", "-f", &crds])?;
-        relay.poll_until_ok("the issuers exist", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the issuers exist", hang_timeout(), || {
             cluster.kubectl_apply(ISSUER_MANIFESTS)
         })?;
         wait_for_condition(&relay, "has not issued")?;

@@ -260,7 +260,7 @@ fn namespaced_operator_works_with_namespaced_rights() {
         let values = format!(
             "watch.namespace={NAMESPACED_OPERATOR_NAME},crds.enabled=false,rbac.aggregate=false"
         );
-        let waits = ["--create-namespace", "--wait", "--timeout=2m"];
+        let waits = ["--create-namespace", "--wait", "--timeout=5m"];
         let install = [
             "install",
             NAMESPACED_OPERATOR_NAME,
@@ -275,7 +275,7 @@ fn namespaced_operator_works_with_namespaced_rights() {
             &chart_path,
             "--reuse-values",
             "--wait",
-            "--timeout=2m",
+            "--timeout=5m",
         ])?;
         let manifest = run_helm(&["get", "manifest", NAMESPACED_OPERATOR_NAME])?;
         ensure!(!manifest.contains("kind: ClusterRole"), "{manifest}");

@@ -10,11 +10,12 @@ use std::{env, thread};
 use anyhow::{Context, Result, ensure};
 use harness::child::Process;
 use harness::kubernetes::TEST_HOST_IP;
+use harness::wait::hang_timeout;
 use serde_json::json;
 use tokio::net::TcpSocket;
 
 use crate::plugin::{KubectlUserEnv, SUPPORT_KUBECONFIG_FLAG};
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::{smtp, traffic};
 
 const SENDER: &str = "sender@origin.test";
@@ -53,7 +54,7 @@ impl ConsoleSession {
         let (sender, first_line) = mpsc::channel();
         thread::spawn(move || sender.send(BufReader::new(stdout).lines().next()).is_ok());
         let line = first_line
-            .recv_timeout(SHORT_TIMEOUT)
+            .recv_timeout(hang_timeout())
             .context("no link in time")?;
         let line = line.context("the console ended without a link")??;
         let address = text_between(&line, "Console: http://", '/')?;
@@ -81,7 +82,7 @@ impl ConsoleSession {
              Content-Length: {length}\r\n\r\n{form}"
         );
         let mut socket = TcpStream::connect(address.as_str())?;
-        socket.set_read_timeout(Some(SHORT_TIMEOUT))?;
+        socket.set_read_timeout(Some(hang_timeout()))?;
         socket.write_all(request.as_bytes())?;
         let mut response = String::new();
         socket.read_to_string(&mut response)?;
@@ -163,7 +164,7 @@ fn check_permissions_of_each_role(station: &KubectlUserEnv<'_>) -> Result<()> {
     let admin = ConsoleSession::start_and_log_in(station, "-n mail")?;
     let viewer = ConsoleSession::start_and_log_in(station, SUPPORT_KUBECONFIG_FLAG)?;
     // The gateway refuses a tenant until its domain has the status Accepted.
-    let tenant = relay.poll_until_ok("the tenant logs in", SHORT_TIMEOUT, || {
+    let tenant = relay.poll_until_ok("the tenant logs in", hang_timeout(), || {
         ConsoleSession::start_and_log_in(
             station,
             "-n mail --as-tenant shop --service-account clerk",
@@ -171,13 +172,13 @@ fn check_permissions_of_each_role(station: &KubectlUserEnv<'_>) -> Result<()> {
     })?;
     for console in [&admin, &viewer, &tenant] {
         for path in ["/", "/messages", "/queue", "/reports"] {
-            relay.poll_until_ok("the page loads", SHORT_TIMEOUT, || console.get(path, 200))?;
+            relay.poll_until_ok("the page loads", hang_timeout(), || console.get(path, 200))?;
         }
     }
 
     let find = |console: &ConsoleSession, recipient: &str, state: &str| {
         let what = format!("the item for {recipient} is {state}");
-        relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
+        relay.poll_until_ok(&what, hang_timeout(), || {
             console.queue_item_name(recipient, state)
         })
     };
@@ -205,7 +206,7 @@ fn check_permissions_of_each_role(station: &KubectlUserEnv<'_>) -> Result<()> {
         ensure!(refusal.contains("cannot read-content"), "{refusal}");
     }
     for path in ["/queue", "/messages"] {
-        let page = relay.poll_until_ok("the tenant sees its mail", SHORT_TIMEOUT, || {
+        let page = relay.poll_until_ok("the tenant sees its mail", hang_timeout(), || {
             let page = tenant.get(path, 200)?;
             ensure!(page.contains(SHOP_TENANT_RECIPIENT), "{page}");
             Ok(page)
@@ -221,7 +222,7 @@ fn check_permissions_of_each_role(station: &KubectlUserEnv<'_>) -> Result<()> {
         "kubectl -n shop create role editor --verb=update --resource=relaydomains.postroad.dev
          kubectl -n shop create rolebinding editor --role=editor --serviceaccount=shop:clerk",
     )?;
-    let domains = relay.poll_until_ok("the tenant sees its domain", SHORT_TIMEOUT, || {
+    let domains = relay.poll_until_ok("the tenant sees its domain", hang_timeout(), || {
         let page = tenant.get("/domains", 200)?;
         ensure!(page.contains("name=shop-console.test"), "{page}");
         Ok(page)

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::ExternalMailServer;
+use harness::wait::hang_timeout;
 use serde_json::{Value, json};
 
 use crate::operator;
-use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, Relay};
 use crate::smtp;
 use crate::traffic::wait_until_accepted_from;
 
@@ -31,9 +31,6 @@ pub const FAST_CLOCK_ANNOTATION: (&str, &str) = ("postroad.dev/test-clock-diviso
 pub const TEST_DNS_ZONE: &str = "signed.test";
 /// The network from which the test host submits mail.
 pub const TEST_HOST_CIDR: &str = "172.30.255.0/30";
-/// Timeout for one step of the DKIM key lifecycle: a waiting period (six seconds on the accelerated
-/// clock), plus the DNS checks before and after it.
-const KEY_LIFECYCLE_STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Start of the Python scripts, whose first argument is the name server's address. Knot does not
 /// follow a CNAME into another zone, so `texts` does.
 const RESOLVER_SCRIPT: &str = r#"
@@ -165,7 +162,7 @@ impl SigningTestDomain<'_> {
         count: usize,
     ) -> Result<Vec<(String, String)>> {
         self.relay
-            .poll_until_ok("keys are made", SHORT_TIMEOUT, || {
+            .poll_until_ok("keys are made", hang_timeout(), || {
                 let reference = self.kubectl_resource_ref();
                 let status = ["-n", namespace, "get", &reference, "-o", "json"];
                 let object: Value = serde_json::from_str(&self.relay.cluster.kubectl(&status)?)?;
@@ -189,17 +186,15 @@ impl SigningTestDomain<'_> {
         what: &str,
         predicate: impl Fn(&BTreeSet<String>) -> bool,
     ) -> Result<BTreeSet<String>> {
-        self.relay
-            .poll_until_ok(what, KEY_LIFECYCLE_STEP_TIMEOUT, || {
-                let path = "{.status.activeSelectors[*]}";
-                let active = self
-                    .relay
-                    .get_jsonpath(&self.kubectl_resource_ref(), path)?;
-                let active: BTreeSet<String> =
-                    active.split_whitespace().map(str::to_owned).collect();
-                ensure!(predicate(&active), "{active:?}");
-                Ok(active)
-            })
+        self.relay.poll_until_ok(what, hang_timeout(), || {
+            let path = "{.status.activeSelectors[*]}";
+            let active = self
+                .relay
+                .get_jsonpath(&self.kubectl_resource_ref(), path)?;
+            let active: BTreeSet<String> = active.split_whitespace().map(str::to_owned).collect();
+            ensure!(predicate(&active), "{active:?}");
+            Ok(active)
+        })
     }
 
     /// Sends a message to an external user, verifies all its signatures and returns their
@@ -225,9 +220,7 @@ impl SigningTestDomain<'_> {
     /// Waits until the external user has `messages` messages. Verifies all signatures of the last
     /// one and returns their selectors.
     pub fn verify_last_message(&self, user: &str, messages: usize) -> Result<BTreeSet<String>> {
-        let message = self
-            .external_server
-            .wait_for_messages(user, messages, SHORT_TIMEOUT)?;
+        let message = self.external_server.wait_for_messages(user, messages)?;
         let last = &message[messages.saturating_sub(1)..];
         self.verify_messages(last)?.pop().context("no message")
     }

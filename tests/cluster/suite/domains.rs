@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use harness::kubernetes::KubernetesCluster;
 use harness::process::pick_by_test_size;
+use harness::wait::{check_time_limit, hang_timeout};
 use serde_json::json;
 
 use crate::operator;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::smtp;
 use crate::traffic::wait_until_accepted;
 
@@ -115,7 +116,7 @@ pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
     let gone = Instant::now();
     cluster.kubectl(&["delete", "namespace", "many"])?;
     for pod in relay.pod_names("edgepool")? {
-        relay.poll_until_ok("no edge takes mail to them", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("no edge takes mail to them", hang_timeout(), || {
             let edge = relay.edge_pod_address(&pod)?;
             let answer = smtp::probe_rcpt_reply(edge, "a@origin.test", "anybody@d0.many.test")?;
             ensure!(answer.starts_with("550"), "{pod}: {answer}");
@@ -158,11 +159,7 @@ fn create_domains_sequentially(relay: &Relay<'_>) -> Result<()> {
     );
     all.sort();
     let median = all[SEQUENTIAL_DOMAIN_COUNT / 2];
-    ensure!(
-        median < MAX_MEDIAN_LATENCY,
-        "{median:?}, and {MAX_MEDIAN_LATENCY:?} is the most"
-    );
-    Ok(())
+    check_time_limit("the median", median, MAX_MEDIAN_LATENCY)
 }
 
 fn create_domains_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
@@ -256,7 +253,7 @@ impl RelayDomainWatch {
 
     /// Waits for the next matching event and returns its arrival time.
     fn wait_for_event(&self, predicate: impl Fn(&str) -> bool) -> Result<Instant> {
-        let end = Instant::now() + SHORT_TIMEOUT;
+        let end = Instant::now() + hang_timeout();
         loop {
             let left = end.saturating_duration_since(Instant::now());
             let event = self.events.recv_timeout(left);

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use harness::child::run;
 use harness::process::FinalDotVerdict;
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::administrator;
-use crate::relay::{MAIL_NAMESPACE, POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, POD_STARTUP_TIMEOUT, Relay};
 use crate::traffic::BackgroundMailTraffic;
 
 /// Number of queued messages.
@@ -46,7 +47,7 @@ fn check_uninstall_drains_queue(name: &str, cascade: &str) {
         relay.patch_spec("queuepool", &json!({"storage": {"whenDeleted": "Delete"}}))?;
         relay.poll_until_ok(
             "delivery nodes do not go with their pool",
-            SHORT_TIMEOUT,
+            hang_timeout(),
             || {
                 let owners = "{.metadata.ownerReferences}";
                 let owners = relay.get_jsonpath("deployment/postroad-delivery", owners)?;

@@ -3,25 +3,23 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use harness::child::{Process, run};
+use harness::wait::hang_timeout;
 use serde_json::{Value, json};
 use test_support::knot::UPDATE_KEY;
 
 use crate::dkim::{
     FAST_CLOCK_ANNOTATION, Knot, NAME_SERVER_IP, SigningTestDomain, TEST_HOST_CIDR, with_fast_clock,
 };
-use crate::relay::SHORT_TIMEOUT;
 use crate::smtp;
 use crate::traffic::wait_until_accepted_from;
 
 const DELEGATION_ZONE: &str = "keys.signed.test";
 /// On this clock a day takes a second, so keys rotate by themselves every 30 seconds.
 const CLOCK_DIVISOR: &str = "86400";
-/// Time allowed for one rotation, including the 30 seconds until it is due.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(75);
 /// Messages that are sent while the previous ones are verified.
 const BATCH_MESSAGES: usize = 20;
 const SPF: &str = "v=spf1 ip4:172.30.0.0/16 -all";
@@ -55,7 +53,7 @@ fn external_dns_publishes_a_new_domain_and_its_rotations() {
         relay.kubectl(&[&["patch", "relaydomain/direct"], &merge[..]].concat())?;
         wait_for_condition(domain, "RecordsPublished", "True")?;
         wait_for_condition(domain, "DNSReady", "True")?;
-        relay.poll_until_ok("the SPF record has changed", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the SPF record has changed", hang_timeout(), || {
             let found = domain.resolve_txt(&format!("spf._postroad.{}", domain.name))?;
             ensure!(found == [spf], "{found:?}");
             Ok(())
@@ -66,7 +64,7 @@ fn external_dns_publishes_a_new_domain_and_its_rotations() {
         let key = format!("dkimkey/direct-{selector}");
         let revoked = r#"{"spec": {"revoked": true}}"#;
         relay.kubectl(&["patch", &key, "--type=merge", "-p", revoked])?;
-        relay.poll_until_ok("the key is withdrawn", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the key is withdrawn", hang_timeout(), || {
             let found = domain.resolve_txt(&format!("{selector}._domainkey.{}", domain.name))?;
             ensure!(found == ["v=DKIM1; p="], "{found:?}");
             Ok(())
@@ -137,7 +135,7 @@ fn crds(built: &str) -> String {
 fn start_external_dns(domain: &SigningTestDomain<'_>, built: &str, zone: &str) -> Result<Process> {
     let cluster = domain.relay.cluster;
     cluster.kubectl(&["apply", "--server-side", "-f", &crds(built)])?;
-    cluster.poll_until_ok("the CRD is served", SHORT_TIMEOUT, || {
+    cluster.poll_until_ok("the CRD is served", hang_timeout(), || {
         cluster.kubectl(&["get", "dnsendpoints", "--all-namespaces"])
     })?;
     let flags = format!(
@@ -196,7 +194,7 @@ fn wait_for_condition(domain: &SigningTestDomain<'_>, type_: &str, expected: &st
     let field = |name| format!("{{.status.conditions[?(@.type=='{type_}')].{name}}}");
     let path = ["status", "reason", "message"].map(field).join(" ");
     let what = format!("{type_} is {expected}");
-    domain.relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
+    domain.relay.poll_until_ok(&what, hang_timeout(), || {
         let found = status_field(domain, &path)?;
         ensure!(found.starts_with(expected), "{found}");
         Ok(())
@@ -230,7 +228,7 @@ fn rotate_under_load(domain: &SigningTestDomain<'_>, rotations: u32) -> Result<B
         Ok(())
     };
     let (mut used, mut seen, mut sent, mut is_signing) = (BTreeSet::new(), 0, 0, false);
-    let mut deadline = Instant::now() + ROTATION_TIMEOUT;
+    let mut deadline = Instant::now() + hang_timeout();
     send_batch()?;
     while seen < rotations {
         ensure!(
@@ -240,7 +238,7 @@ fn rotate_under_load(domain: &SigningTestDomain<'_>, rotations: u32) -> Result<B
         );
         sent += BATCH_MESSAGES;
         let server = domain.external_server;
-        let received = server.wait_for_messages("anna", sent, SHORT_TIMEOUT)?;
+        let received = server.wait_for_messages("anna", sent)?;
         let batch = std::thread::scope(|scope| {
             let sender = scope.spawn(send_batch);
             let batch = domain.verify_messages(&received[sent - BATCH_MESSAGES..]);
@@ -259,13 +257,13 @@ fn rotate_under_load(domain: &SigningTestDomain<'_>, rotations: u32) -> Result<B
             if selectors.len() == 2 && is_new {
                 eprintln!("{selectors:?} sign after {sent} messages");
                 (previous, current, seen) = (current, selectors, seen + 1);
-                deadline = Instant::now() + ROTATION_TIMEOUT;
+                deadline = Instant::now() + hang_timeout();
             }
         }
     }
     // Leave no mail in the queue for later tests.
     let server = domain.external_server;
-    server.wait_for_messages("anna", sent + BATCH_MESSAGES, SHORT_TIMEOUT)?;
+    server.wait_for_messages("anna", sent + BATCH_MESSAGES)?;
     Ok(used)
 }
 

@@ -8,11 +8,12 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{ExternalMailServer, KubernetesCluster, POSTROAD_IMAGE};
+use harness::wait::hang_timeout;
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
 
 use crate::accounts::{APP_NAMESPACE, account_manifest, relay_domain_manifest, write_secret};
-use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, Relay};
 
 const PYTHON: &str = "/usr/bin/python3";
 /// A client script that prints the status and body of the answer. With a body it posts. A
@@ -62,7 +63,7 @@ fn request((ip, port): (IpAddr, u16), key: &ApiKey, path: &str, body: &str) -> R
 
 /// Waits until every edge answers a GET of `path` with `status`.
 fn wait_for_status(relay: &Relay<'_>, key: &ApiKey, path: &str, status: &str) -> Result<()> {
-    relay.poll_until_ok(&format!("every edge says {status}"), SHORT_TIMEOUT, || {
+    relay.poll_until_ok(&format!("every edge says {status}"), hang_timeout(), || {
         for pod in relay.pod_names("edgepool")? {
             let edge = (relay.edge_pod_address(&pod)?.ip(), POD_PORT);
             let answer = request(edge, key, path, "")?;
@@ -112,9 +113,9 @@ fn a_pod_sends_with_its_token_and_an_api_key_rotates() {
         ensure!(answer.starts_with("202"), "{answer}");
         let answer = send(&old, "boss@other.test")?;
         ensure!(answer.starts_with("403"), "a foreign sender: {answer}");
-        mail_server.wait_for_messages("anna", 2, SHORT_TIMEOUT)?;
+        mail_server.wait_for_messages("anna", 2)?;
         let path = format!("/v1/messages/{id}");
-        relay.poll_until_ok("the look-up shows the delivery", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the look-up shows the delivery", hang_timeout(), || {
             let answer = request(service, &old, &path, "")?;
             ensure!(
                 answer.starts_with("200") && answer.contains("delivered"),
@@ -185,7 +186,7 @@ fn send_from_pod(relay: &Relay<'_>) -> Result<String> {
         },
     });
     cluster.kubectl_apply(&pod.to_string())?;
-    relay.poll_until_ok("the pod has ended", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the pod has ended", hang_timeout(), || {
         let phase = cluster.get_jsonpath(APP_NAMESPACE, "pod/send", "{.status.phase}")?;
         ensure!(phase == "Succeeded" || phase == "Failed", "{phase}");
         Ok(())

@@ -8,10 +8,11 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use harness::child::Process;
 use harness::kubernetes::{KubernetesCluster, POSTROAD_IMAGE};
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::readme::section;
-use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{OPERATOR_NAMESPACE, Relay};
 use crate::terminal::TempDirShell;
 
 const MANUAL_PAGE: &str = "docs/operations/image.md";
@@ -100,7 +101,7 @@ impl<'a> PushedImage<'a> {
             "the registry",
             serve.stdout(Stdio::null()).stderr(Stdio::null()),
         )?;
-        cluster.poll_until_ok("the registry listens", SHORT_TIMEOUT, || {
+        cluster.poll_until_ok("the registry listens", hang_timeout(), || {
             Ok(TcpStream::connect(&address)?)
         })?;
         fs::create_dir_all(terminal.file_path(".config/containers"))?;

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use harness::kubernetes::{TEST_HOST_IP, TEST_HOST_IPV6};
+use harness::wait::hang_timeout;
 
 use crate::machines::ExtraKubernetesNodes;
-use crate::relay::{EDGE_SERVICE_PORT, MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{EDGE_SERVICE_PORT, MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay};
 use crate::smtp;
 use crate::traffic::BackgroundMailTraffic;
 
@@ -37,7 +38,7 @@ fn dual_stack_pods_accept_and_deliver_over_both_families() {
             ("six-to-four", service[1], TEST_HOST_IP),
         ] {
             let edge = SocketAddr::new(address, EDGE_SERVICE_PORT);
-            relay.poll_until_ok(&format!("{edge} greets"), SHORT_TIMEOUT, || {
+            relay.poll_until_ok(&format!("{edge} greets"), hang_timeout(), || {
                 smtp::Session::open(edge)
             })?;
             BackgroundMailTraffic::start_with_addresses(&relay, name, edge, next_hop)?
@@ -88,7 +89,7 @@ fn ipv6_only_pods_on_two_machines_accept_and_deliver() {
             relay.edge_address()?,
             TEST_HOST_IPV6,
         )?;
-        relay.kubectl_wait("relaydomain/six", "condition=Programmed", SHORT_TIMEOUT)?;
+        relay.kubectl_wait("relaydomain/six", "condition=Programmed", hang_timeout())?;
         traffic.wait_for_acks(100)?;
         // Removing the extra node drains it, so its pods get new addresses. Their peers must find
         // those through AAAA records.

@@ -4,12 +4,13 @@ use std::net::TcpStream;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::administrator;
 use crate::machines::ExtraKubernetesNodes;
 use crate::readme::manual_shell_block;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::traffic::BackgroundMailTraffic;
 
 const MANUAL_PAGE: &str = "docs/operations/maintenance.md";
@@ -28,7 +29,7 @@ fn wait_for_reason(relay: &Relay<'_>, kind: &str, type_: &str, reason: &str) -> 
     let path = format!("{{.status.conditions[?(@.type=='{type_}')].reason}}");
     relay.poll_until_ok(
         &format!("{type_} of the {kind} is {reason}"),
-        SHORT_TIMEOUT,
+        hang_timeout(),
         || {
             let found = relay.get_jsonpath(&format!("{kind}/postroad"), &path)?;
             ensure!(found == reason, "{found}");
@@ -123,7 +124,7 @@ fn restarts_wait_for_window_and_terminating_edge_still_accepts() {
         let edge = relay.edge_pod_address(&pod)?;
         relay.kubectl(&["delete", "pod", &pod, "--wait=false"])?;
         std::thread::sleep(PAST_DEFAULT_ACCEPT_PERIOD);
-        let connection = TcpStream::connect_timeout(&edge, SHORT_TIMEOUT);
+        let connection = TcpStream::connect_timeout(&edge, hang_timeout());
         ensure!(connection.is_ok(), "the leaving edge: {connection:?}");
         Ok(())
     });

@@ -2,9 +2,10 @@
 
 use anyhow::{Context, ensure};
 use harness::kubernetes::repo_root;
+use harness::wait::hang_timeout;
 
 use crate::readme::{manual_shell_block, section};
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::terminal::TempDirShell;
 
 /// The manual's shell blocks to run, as (page, section, block index). The queries of
@@ -97,7 +98,7 @@ fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
         cluster.run_shell(&crate::readme::install_step_commands(1)?)?;
         relay.poll_until_ok(
             "the records are shown, and reported as unpublished",
-            SHORT_TIMEOUT,
+            hang_timeout(),
             || {
                 let records = cluster.run_shell(&step(0)?)?;
                 ensure!(records.matches("\tv=DKIM1").count() == 2, "{records}");
@@ -120,14 +121,14 @@ fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
         let old = secrets()?;
         cluster.run_shell(&step(1)?)?;
         // A key and its Secret have the same name.
-        let key = relay.poll_until_ok("a new key exists", SHORT_TIMEOUT, || {
+        let key = relay.poll_until_ok("a new key exists", hang_timeout(), || {
             let keys = relay.kubectl(&["get", "dkimkeys", "-l", label, "-o", "name"])?;
             let mut names = keys.lines().filter_map(|key| key.rsplit('/').next());
             let new = names.find(|name| !old.contains(*name));
             new.map(str::to_owned).context("only the old keys exist")
         })?;
         cluster.run_shell(&step(2)?.replace("KEY", &key))?;
-        relay.poll_until_ok("the revoked private key is deleted", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the revoked private key is deleted", hang_timeout(), || {
             let left = secrets()?;
             ensure!(!left.lines().any(|name| name.ends_with(&key)), "{left}");
             Ok(())

@@ -40,7 +40,7 @@ fn set_env(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
         relay.cluster.kubectl(&all).map(drop)
     };
     operator_kubectl(&[["set", "env", OPERATOR_DEPLOYMENT].as_slice(), variables].concat())?;
-    operator_kubectl(&["rollout", "status", OPERATOR_DEPLOYMENT, "--timeout=2m"])
+    operator_kubectl(&["rollout", "status", OPERATOR_DEPLOYMENT, "--timeout=5m"])
 }
 
 /// Returns the names of the Kubernetes API writes after which a fail point crashed the operator

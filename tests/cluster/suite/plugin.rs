@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::kubernetes::TEST_HOST_IP;
+use harness::wait::{check_time_limit, hang_timeout};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::readme::manual_shell_block;
-use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{OPERATOR_NAMESPACE, Relay};
 use crate::{smtp, traffic};
 
 const MANUAL_PAGE: &str = "docs/operations/kubectl.md";
@@ -21,7 +22,7 @@ const RECIPIENT: &str = "rosalind@plugin.test";
 /// Flag that selects the kubeconfig of a user who has only a token.
 pub const SUPPORT_KUBECONFIG_FLAG: &str = "--kubeconfig support.conf";
 /// A withdrawn role must stop working within this time.
-const ROLE_REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
+const ROLE_REVOCATION_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// A simulated kubectl user's environment: a temporary home directory in which the `kubectl
 /// postroad` plugin is installed.
@@ -124,13 +125,13 @@ fn check_role_permissions(station: &KubectlUserEnv<'_>) -> Result<()> {
         |verb: &str| format!("{SUPPORT_USERNAME:?} cannot {verb} relayclusters.postroad.dev");
     station.write_kubeconfig()?;
     station.expect_queue_command_denied("hold", SUPPORT_KUBECONFIG_FLAG, &lacks("update"))?;
-    relay.poll_until_ok("the viewer sees the message wait", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the viewer sees the message wait", hang_timeout(), || {
         let seen = station.run_queue_command("list --state Waiting", SUPPORT_KUBECONFIG_FLAG)?;
         ensure!(seen.contains(SENDER), "{seen}");
         Ok(())
     })?;
     for command in ["trace --to", "log --since 1h --to", "report --domain"] {
-        relay.poll_until_ok("the viewer reads the history", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the viewer reads the history", hang_timeout(), || {
             let seen = station.run_shell(&format!(
                 "kubectl postroad {command} @plugin.test {SUPPORT_KUBECONFIG_FLAG}"
             ))?;
@@ -153,7 +154,7 @@ fn check_role_permissions(station: &KubectlUserEnv<'_>) -> Result<()> {
     station.run_shell(
         "kubectl -n mail create rolebinding support-acts --clusterrole=postroad-operator-queue-admin --serviceaccount=mail:support",
     )?;
-    relay.poll_until_ok("the hold has the user's name", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the hold has the user's name", hang_timeout(), || {
         station.run_queue_command("hold", SUPPORT_KUBECONFIG_FLAG)?;
         let seen = station.run_queue_command("list", SUPPORT_KUBECONFIG_FLAG)?;
         ensure!(
@@ -165,17 +166,19 @@ fn check_role_permissions(station: &KubectlUserEnv<'_>) -> Result<()> {
 
     relay.kubectl(&["delete", "rolebinding", "support", "support-acts"])?;
     let start = Instant::now();
-    relay.poll_until_ok(
-        "the withdrawn role is refused",
-        ROLE_REVOCATION_TIMEOUT,
-        || station.expect_queue_command_denied("list", SUPPORT_KUBECONFIG_FLAG, &lacks("get")),
+    relay.poll_until_ok("the withdrawn role is refused", hang_timeout(), || {
+        station.expect_queue_command_denied("list", SUPPORT_KUBECONFIG_FLAG, &lacks("get"))
+    })?;
+    check_time_limit(
+        "refusing a withdrawn role",
+        start.elapsed(),
+        ROLE_REVOCATION_TIME_LIMIT,
     )?;
-    eprintln!("a withdrawn role was refused after {:?}", start.elapsed());
 
     station.run_shell(&format!(
         "kubectl -n {OPERATOR_NAMESPACE} delete rolebinding support"
     ))?;
-    relay.poll_until_ok("a user without any role is refused", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("a user without any role is refused", hang_timeout(), || {
         station.expect_queue_command_denied(
             "list",
             SUPPORT_KUBECONFIG_FLAG,

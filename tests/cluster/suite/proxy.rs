@@ -12,10 +12,11 @@ use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use harness::kubernetes::KubernetesCluster;
+use harness::wait::hang_timeout;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::smtp;
 
 /// Namespace of the proxy pod and the client pod.
@@ -60,12 +61,12 @@ impl PausePod {
             "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {INGRESS_NAMESPACE}}}\n"
         ))?;
         let account = ["-n", INGRESS_NAMESPACE, "get", "serviceaccount", "default"];
-        cluster.poll_until_ok("the default service account", SHORT_TIMEOUT, || {
+        cluster.poll_until_ok("the default service account", hang_timeout(), || {
             cluster.kubectl(&account)
         })?;
         cluster.kubectl_apply(&PAUSE_POD_MANIFEST.replace("NAME", name))?;
         let object = format!("pod/{name}");
-        let wait = ["wait", "--for=condition=Ready", &object, "--timeout=60s"];
+        let wait = ["wait", "--for=condition=Ready", &object, "--timeout=5m"];
         cluster.kubectl(&[["-n", INGRESS_NAMESPACE].as_slice(), &wait].concat())?;
         let address = cluster.get_jsonpath(INGRESS_NAMESPACE, &object, "{.status.podIP}")?;
         let mark = format!("POSTROAD_TEST_POD={name}");
@@ -226,7 +227,7 @@ fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> 
     };
     // Make the Deployment look as if an older operator had created it.
     mark("-")?;
-    relay.poll_until_ok("the operator sees an older pool", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the operator sees an older pool", hang_timeout(), || {
         let path = "{.metadata.annotations.postroad\\.dev/missing-client-address}";
         let kept = relay.get_jsonpath("deployment/postroad-edge", path)?;
         ensure!(kept == "AsBefore", "{kept}");

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{KubernetesCluster, POSTROAD_IMAGE, repo_root};
+use harness::wait::hang_timeout;
 use serde_json::{Value, json};
 
 use crate::{operator, readme};
@@ -39,9 +40,6 @@ pub const EDGE_POD_PORT: u16 = 2525;
 /// Timeout for pods to start, discover each other and elect leaders. This takes seconds on an idle
 /// machine.
 pub const POD_STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-/// Timeout for polling a cluster state that should be reached almost at once, because no pod has to
-/// start.
-pub const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time from the first installation until the relay was ready. Set by the test that installed it.
 pub static INSTALL_DURATION: OnceLock<Duration> = OnceLock::new();
@@ -112,7 +110,7 @@ impl<'a> Relay<'a> {
             return Ok(());
         }
         let waits = "jsonpath={.items[*].metadata.deletionTimestamp}";
-        self.poll_until_ok("no queue waits for its mail", SHORT_TIMEOUT, || {
+        self.poll_until_ok("no queue waits for its mail", hang_timeout(), || {
             let waits = self.kubectl(&["get", "queuepools", "-o", waits])?;
             ensure!(waits.is_empty(), "deleted {waits}");
             Ok(())
@@ -121,7 +119,7 @@ impl<'a> Relay<'a> {
         // next.
         self.poll_until_ok(
             "no nodes go on for a queue that is gone",
-            SHORT_TIMEOUT,
+            hang_timeout(),
             || {
                 let left = self.kubectl(&["get", "deployments,queuepools", "-o", "name"])?;
                 ensure!(left.is_empty() || left.contains("queuepool"), "{left}");
@@ -177,7 +175,7 @@ impl<'a> Relay<'a> {
         let manifest = ["get", "manifest", "relay", "--namespace", MAIL_NAMESPACE];
         let manifest = run(&mut self.cluster.tool_command("helm4", &manifest))?;
         // Retry on conflict: the operator may write a status between kubectl's read and write.
-        self.poll_until_ok("everything is as the chart made it", SHORT_TIMEOUT, || {
+        self.poll_until_ok("everything is as the chart made it", hang_timeout(), || {
             self.cluster
                 .kubectl_with_stdin(&["replace", "-f", "-"], &manifest)
         })?;

@@ -10,10 +10,11 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{POSTROAD_IMAGE, repo_root};
 use harness::process::{FinalDotVerdict, VerdictFn};
+use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 
 use crate::readme::manual_shell_block;
-use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, Relay};
 use crate::traffic::{self, BackgroundMailTraffic};
 use crate::upgrade::check_rollout_order;
 
@@ -60,7 +61,7 @@ fn run_upgrade_step(relay: &Relay<'_>, step: UpgradeGuideStep) -> Result<String>
 fn run_step_until(relay: &Relay<'_>, step: UpgradeGuideStep, expected: &str) -> Result<()> {
     relay.poll_until_ok(
         &format!("the queue says {expected:?}"),
-        3 * SHORT_TIMEOUT,
+        hang_timeout(),
         || {
             let output = run_upgrade_step(relay, step)?;
             ensure!(output.contains(expected), "{output}");
@@ -116,7 +117,7 @@ fn first_release_upgrades_and_rolls_back_under_load() {
             run_upgrade_step(&relay, step)?;
             relay.poll_until_ok(
                 "an operator of today holds the Lease",
-                2 * SHORT_TIMEOUT,
+                hang_timeout(),
                 || new_operator_leads(&relay),
             )?;
             // Declare a new domain to check that the operator can still configure the running
@@ -125,7 +126,7 @@ fn first_release_upgrades_and_rolls_back_under_load() {
             relay.kubectl_wait(
                 &format!("relaydomain/{domain}"),
                 "condition=Programmed",
-                2 * SHORT_TIMEOUT,
+                hang_timeout(),
             )?;
             relay.wait_for_image(image)?;
             relay.wait_until_ready()?;

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use harness::wait::hang_timeout;
 
 use crate::operator;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. Draining nodes must not block clients.
@@ -66,7 +67,7 @@ fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
                 "queue nodes: {nodes} after {:?}; groups {groups}",
                 start.elapsed()
             );
-            relay.poll_until_ok("copies are shared out", SHORT_TIMEOUT, || {
+            relay.poll_until_ok("copies are shared out", hang_timeout(), || {
                 check_replicas_balanced(&relay, nodes)
             })?;
             let zones = relay.get_jsonpath("queuepool/postroad", "{.status.members[*].zone}")?;

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::administrator;
 use crate::dkim::{Knot, SigningTestDomain, with_fast_clock};
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
@@ -113,7 +114,7 @@ fn check_mail_waits_for_key(
                 {.status.conditions[?(@.type=='Programmed')].status}";
     relay.poll_until_ok(
         "every node knows that mail must wait",
-        SHORT_TIMEOUT,
+        hang_timeout(),
         || {
             let seen = relay.get_jsonpath("relaydomain/signed", seen)?;
             let words: Vec<&str> = seen.split(' ').collect();
@@ -127,7 +128,7 @@ fn check_mail_waits_for_key(
     domain.send_message_to("gina")?;
     relay.poll_until_ok(
         "the message waits, and says for what",
-        SHORT_TIMEOUT,
+        hang_timeout(),
         || {
             let list = administrator::run_admin_command(relay, &["queue", "list"])?;
             ensure!(

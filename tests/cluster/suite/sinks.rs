@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use harness::kubernetes::TEST_HOST_IP;
+use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT};
+use crate::relay::{MAIL_NAMESPACE, Relay};
 use crate::traffic::{create_relay_domain, wait_until_accepted};
 use crate::{administrator, smtp};
 
@@ -17,7 +18,7 @@ const TENANT_NAMESPACE: &str = "hooked";
 
 /// Answers one request, and appends its body to `bodies`.
 fn handle_webhook_request(stream: TcpStream, bodies: &Mutex<String>) -> Result<()> {
-    stream.set_read_timeout(Some(SHORT_TIMEOUT))?;
+    stream.set_read_timeout(Some(hang_timeout()))?;
     let (mut stream, mut length) = (BufReader::new(stream), 0);
     for line in stream.by_ref().lines() {
         let line = line?.to_ascii_lowercase();
@@ -68,7 +69,7 @@ fn webhook_receives_only_events_of_its_namespace() {
             cluster.kubectl_apply(&object.to_string())
         };
         let has_reason = |sink: &str, reason: &str| {
-            relay.poll_until_ok(&format!("{sink} is {reason}"), SHORT_TIMEOUT, || {
+            relay.poll_until_ok(&format!("{sink} is {reason}"), hang_timeout(), || {
                 let path = "{.status.conditions[?(@.type=='Ready')].reason}";
                 let seen =
                     cluster.get_jsonpath(TENANT_NAMESPACE, &format!("eventsink/{sink}"), path)?;
@@ -124,11 +125,12 @@ fn webhook_receives_only_events_of_its_namespace() {
             let reply = session.send_command(line)?;
             ensure!(reply.starts_with(['2', '3']), "{line}: {reply}");
         }
-        let seen = relay.poll_until_ok("the sink has the tenant's event", SHORT_TIMEOUT, || {
-            let seen = bodies.lock().clone();
-            ensure!(seen.contains("bob@hooked.test"), "{seen}");
-            Ok(seen)
-        })?;
+        let seen =
+            relay.poll_until_ok("the sink has the tenant's event", hang_timeout(), || {
+                let seen = bodies.lock().clone();
+                ensure!(seen.contains("bob@hooked.test"), "{seen}");
+                Ok(seen)
+            })?;
         ensure!(!seen.contains("ann@foreign.test"), "{seen}");
         administrator::run_admin_command(&relay, &["queue", "drop", "--all", "--yes"])?;
         relay.kubectl(&["delete", "relaydomain", "foreign"])?;

@@ -2,11 +2,12 @@
 //! of the cluster.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::ensure;
 use harness::child::run;
 use harness::kubernetes::{EXTERNAL_MX_ADDRESS, ExternalMailServer, POSTROAD_IMAGE};
+use harness::wait::hang_timeout;
 
 use crate::run_in_own_namespace;
 
@@ -71,11 +72,9 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
         cluster
             .kubectl_apply(&NAMESPACE_AND_CONFIG_MANIFEST.replace("WORLD", EXTERNAL_MX_ADDRESS))?;
         // Pods are rejected until the default ServiceAccount exists, shortly after the namespace.
-        cluster.poll_until_ok(
-            "the default service account",
-            Duration::from_secs(10),
-            || cluster.kubectl(&["-n", "smoke", "get", "serviceaccount", "default"]),
-        )?;
+        cluster.poll_until_ok("the default service account", hang_timeout(), || {
+            cluster.kubectl(&["-n", "smoke", "get", "serviceaccount", "default"])
+        })?;
         cluster.kubectl_apply(&POD_MANIFEST.replace("IMAGE", POSTROAD_IMAGE))?;
         cluster.kubectl(&[
             "-n",
@@ -83,7 +82,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
             "wait",
             "--for=condition=Ready",
             "pod/up",
-            "--timeout=60s",
+            "--timeout=5m",
         ])?;
         eprintln!("the pod is ready after {:?}", start.elapsed());
 
@@ -119,9 +118,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
             ])
             .args(["--from", "sender@origin.test", "--to", "alice@example.com"])
             .args(["--header", "Subject: from a pod", "--hide-all"]))?;
-        let message = world
-            .wait_for_messages("alice", 1, Duration::from_secs(30))?
-            .remove(0);
+        let message = world.wait_for_messages("alice", 1)?.remove(0);
         ensure!(message.contains("Subject: from a pod"), "{message}");
         eprintln!("the message arrived after {:?}", start.elapsed());
         Ok(())

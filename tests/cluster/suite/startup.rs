@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use harness::wait::hang_timeout;
 
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::traffic::BackgroundMailTraffic;
 
 const TEST_NAMESPACE: &str = "startup";
@@ -33,7 +34,7 @@ fn conditions_report_unbound_claim_and_unschedulable_pod() {
              --set queue.spec.storage.storageClassName=absent \
              --set edge.spec.template.nodeSelector.disk=absent"
         ))?;
-        cluster.poll_until_ok("the edge pool names its cause", SHORT_TIMEOUT, || {
+        cluster.poll_until_ok("the edge pool names its cause", hang_timeout(), || {
             let ready = cluster.get_jsonpath(
                 TEST_NAMESPACE,
                 "edgepool/postroad",
@@ -71,7 +72,7 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
         relay.kubectl(&["annotate", &claim, "argocd.argoproj.io/sync-options-"])?;
         relay.kubectl(&["label", &claim, "app.kubernetes.io/instance=postroad"])?;
         for object in [claim.as_str(), "secret/postroad-ca", "secret/postroad-seal"] {
-            relay.poll_until_ok(&format!("{object} is protected"), SHORT_TIMEOUT, || {
+            relay.poll_until_ok(&format!("{object} is protected"), hang_timeout(), || {
                 let metadata =
                     relay.get_jsonpath(object, "{.metadata.labels} {.metadata.annotations}")?;
                 ensure!(
@@ -83,7 +84,7 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
         }
 
         relay.kubectl(&["delete", &claim, "--wait=false"])?;
-        relay.poll_until_ok("the cluster is degraded", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the cluster is degraded", hang_timeout(), || {
             let degraded =
                 relay.get_jsonpath("relaycluster/postroad", &condition_jsonpath("Degraded"))?;
             ensure_contains_all(&degraded, &[r#""True""#, "ClaimBeingDeleted", &pod])

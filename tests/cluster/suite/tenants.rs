@@ -1,21 +1,17 @@
 //! Tenant isolation. A claim on another tenant's domain, or on a network that the cluster does not
 //! allow, is rejected and never reaches a node.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use harness::kubernetes::ExternalMailServer;
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::administrator;
 use crate::dkim::{SigningTestDomain, TEST_DNS_ZONE};
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::smtp;
 use crate::traffic::{create_relay_domain, wait_until_accepted};
 
-/// Timeout for an ownership recheck. The operator rechecks after 30 s and caches a negative DNS
-/// answer for a minute.
-const OWNERSHIP_RECHECK_TIMEOUT: Duration = Duration::from_secs(150);
 /// An inbound spec whose target does not listen, so mail would stay queued.
 const UNREACHABLE_INBOUND_SPEC: &str = "{targets: [{host: 172.30.255.1, port: 9}]}";
 
@@ -43,7 +39,7 @@ fn wait_until_domain_rejected(
     let condition = ".status.conditions[?(@.type=='Accepted')]";
     relay.poll_until_ok(
         &format!("{name} is refused: {reason}"),
-        SHORT_TIMEOUT,
+        hang_timeout(),
         || {
             let path = format!("{{{condition}.status}} {{{condition}.reason}}");
             let seen = cluster.get_jsonpath(namespace, &object, &path)?;
@@ -53,7 +49,7 @@ fn wait_until_domain_rejected(
     )?;
     let text = cluster.get_jsonpath(namespace, &object, &format!("{{{condition}.message}}"))?;
     eprintln!("{name}: {text}");
-    relay.poll_until_ok("an event says it", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("an event says it", hang_timeout(), || {
         let events = cluster.kubectl(&["--namespace", namespace, "get", "events"])?;
         ensure!(events.contains(&text), "{events}");
         Ok(())
@@ -99,7 +95,7 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
         // Delete the older RelayDomain for `taken.test`. The tenant's conflicting RelayDomain must
         // then be accepted.
         relay.kubectl(&["delete", "relaydomain", "taken"])?;
-        relay.poll_until_ok("the second claim counts", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the second claim counts", hang_timeout(), || {
             let condition = ".status.conditions[?(@.type=='Accepted')]";
             let seen = cluster.get_jsonpath(
                 "tenant",
@@ -111,7 +107,7 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
         })?;
         relay.patch_spec("relaycluster", &json!({"access": null}))?;
         wait_until_domain_rejected(&relay, "tenant", "thief", "NamespaceNotAllowed")?;
-        relay.poll_until_ok("no edge takes mail to it any more", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("no edge takes mail to it any more", hang_timeout(), || {
             for pod in relay.pod_names("edgepool")? {
                 let edge = relay.edge_pod_address(&pod)?;
                 let answer = smtp::probe_rcpt_reply(edge, "a@origin.test", "anybody@taken.test")?;
@@ -153,7 +149,7 @@ fn tenant_domain_is_accepted_after_dns_verification() {
 
         let status = |path: &str| cluster.get_jsonpath("owner", "relaydomain/owned", path);
         let record =
-            relay.poll_until_ok("the status says what to publish", SHORT_TIMEOUT, || {
+            relay.poll_until_ok("the status says what to publish", hang_timeout(), || {
                 let record = status("{.status.ownershipRecord}")?;
                 ensure!(record.starts_with("postroad-challenge="), "{record}");
                 Ok(record)
@@ -162,7 +158,7 @@ fn tenant_domain_is_accepted_after_dns_verification() {
             &mut server,
             &[(format!("_postroad-challenge.{TEST_DNS_ZONE}"), record)],
         );
-        relay.poll_until_ok("the claim counts", OWNERSHIP_RECHECK_TIMEOUT, || {
+        relay.poll_until_ok("the claim counts", hang_timeout(), || {
             let seen = status("{.status.conditions[?(@.type=='Accepted')].status}")?;
             ensure!(seen == "True", "{seen}");
             Ok(())

@@ -10,9 +10,10 @@ use harness::process::client::SubmissionOutcome;
 use harness::process::{
     FakeNextHop, FinalDotVerdict, LoadGenerator, MailWorkload, VerdictFn, check_delivery,
 };
+use harness::wait::{check_time_limit, hang_timeout};
 use tokio::runtime::Runtime;
 
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::smtp;
 
 /// Number of concurrent SMTP sessions.
@@ -128,8 +129,7 @@ impl<'a> BackgroundMailTraffic<'a> {
     /// Waits until `more` additional messages get 250.
     pub fn wait_for_acks(&self, more: u64) -> Result<()> {
         let count = self.acked_message_count() + more;
-        self.runtime
-            .block_on(self.client.wait_for_acks(count, POD_STARTUP_TIMEOUT))
+        self.runtime.block_on(self.client.wait_for_acks(count))
     }
 
     /// Stops sending, after every message in progress has got its 250.
@@ -145,7 +145,7 @@ impl<'a> BackgroundMailTraffic<'a> {
     }
 
     /// Checks that every acknowledged message arrives intact, with no unexplained duplicates and no
-    /// permanent rejections. No gap between 250 replies may exceed `max_gap`.
+    /// permanent rejections. `max_gap` is the time limit between two 250 replies.
     pub fn verify_delivery(self, max_gap: Duration) -> Result<()> {
         let acked = self.acked_message_count();
         let end = Instant::now() + DELIVERY_TIMEOUT;
@@ -170,15 +170,8 @@ impl<'a> BackgroundMailTraffic<'a> {
         let (first, last) = (ends.clone().min(), ends.max());
         let (first, last) = first.zip(last).context("nothing was sent")?;
         let longest = self.client.attempt_log.longest_ack_gap(first, last);
-        eprintln!(
-            "{}: {tally}; in {:?}, the longest without a 250: {longest:?}",
-            self.name,
-            last - first
-        );
-        ensure!(
-            longest <= max_gap,
-            "for {longest:?} nothing was accepted, and {max_gap:?} is the most for this"
-        );
+        eprintln!("{}: {tally}; in {:?}", self.name, last - first);
+        check_time_limit("the longest time without a 250", longest, max_gap)?;
         let delete = ["delete", "relaydomain", &self.name, "--ignore-not-found"];
         self.relay.kubectl(&delete).map(drop)
     }
@@ -206,7 +199,7 @@ pub fn wait_until_accepted(relay: &Relay<'_>, recipient: &str) -> Result<()> {
 /// Waits until every edge accepts mail from `sender` to `recipient`.
 pub fn wait_until_accepted_from(relay: &Relay<'_>, sender: &str, recipient: &str) -> Result<()> {
     let what = format!("every edge takes mail from {sender} to {recipient}");
-    relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
+    relay.poll_until_ok(&what, hang_timeout(), || {
         for pod in relay.pod_names("edgepool")? {
             let edge = relay.edge_pod_address(&pod)?;
             let answer = smtp::probe_rcpt_reply(edge, sender, recipient)?;

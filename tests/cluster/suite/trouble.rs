@@ -6,16 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use harness::process::pick_by_test_size;
+use harness::wait::hang_timeout;
 
 use crate::operator;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
-/// Timeout for an evicted node to transfer leadership, which may take its one-minute grace period,
-/// and restart.
-const POD_RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// Minimum number of node replacement steps during which the operator must be killed. Only two
 /// steps are long enough to interrupt reliably: a node joining, and a node handing over its Raft
 /// groups. The other steps take under a second on a fast machine; the fail points in `scale.rs`
@@ -44,7 +42,7 @@ fn of_two_queue_nodes_that_are_evicted_at_once_the_second_stays() {
         ensure!(relay.pod_names("queuepool")? == pods, "not the same nodes");
         // The first pod is ready again, so the disruption budget now allows evicting the second.
         let second = pod_uid(&relay, &pods[1])?;
-        relay.poll_until_ok("the second is evicted", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the second is evicted", hang_timeout(), || {
             evict(&relay, &pods[1])
         })?;
         wait_for_restart(&relay, &pods[1], &second)?;
@@ -59,7 +57,7 @@ fn pod_uid(relay: &Relay<'_>, pod: &str) -> Result<String> {
 
 /// Waits until a new pod with this name is ready. Before that, the pool's status may be stale.
 fn wait_for_restart(relay: &Relay<'_>, pod: &str, old_uid: &str) -> Result<()> {
-    relay.poll_until_ok(&format!("{pod} is back"), POD_RESTART_TIMEOUT, || {
+    relay.poll_until_ok(&format!("{pod} is back"), hang_timeout(), || {
         let ready = "{.status.conditions[?(@.type=='Ready')].status}";
         let ready = relay.get_jsonpath(&format!("pod/{pod}"), ready)?;
         ensure!(pod_uid(relay, pod)? != old_uid, "it has not gone yet");

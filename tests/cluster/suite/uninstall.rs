@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use harness::wait::hang_timeout;
 
 use crate::readme::manual_shell_block;
-use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
 use crate::smtp;
 use crate::traffic::BackgroundMailTraffic;
 
@@ -30,7 +31,7 @@ fn reinstall_adopts_retained_objects_and_queued_mail() {
         let relay = Relay::install_or_reset(cluster)?;
         let mut traffic = BackgroundMailTraffic::start(&relay, "stays")?;
         relay.cluster.kubectl_apply(SIGNED_DOMAIN_MANIFEST)?;
-        relay.poll_until_ok("its mail has keys", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("its mail has keys", hang_timeout(), || {
             let keys = list_objects_kept_after_uninstall(&relay)?
                 .matches("postroad.dev/dkim")
                 .count();
@@ -61,7 +62,7 @@ fn reinstall_adopts_retained_objects_and_queued_mail() {
         ensure!(domain == "stays.test", "what a user declared is gone");
 
         relay.install()?;
-        relay.poll_until_ok("the queue has what it had", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the queue has what it had", hang_timeout(), || {
             let now = list_objects_kept_after_uninstall(&relay)?;
             ensure!(before == now, "before:\n{before}\nnow:\n{now}");
             Ok(())

@@ -10,15 +10,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::POSTROAD_IMAGE;
+use harness::wait::{check_time_limit, hang_timeout};
 use serde_json::json;
 
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. Each queue node transfers leadership before it stops.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// Time allowed for an edge to serve a changed certificate file, including polling slack.
-const CERTIFICATE_RELOAD_TIMEOUT: Duration = Duration::from_secs(6);
+const CERTIFICATE_RELOAD_TIME_LIMIT: Duration = Duration::from_secs(6);
 /// A second tag of the same image, which Kubernetes treats as a different image.
 const UPGRADE_TARGET_IMAGE: &str = "ghcr.io/postroad/postroad:next";
 
@@ -63,7 +64,7 @@ fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_
 
         let absent = "ghcr.io/postroad/postroad:absent";
         relay.patch_spec("relaycluster", &json!({"image": absent}))?;
-        relay.poll_until_ok("the cluster is stalled", 2 * SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the cluster is stalled", hang_timeout(), || {
             let path = "{.status.conditions[?(@.type=='Stalled')]}";
             let stalled = relay.get_jsonpath("relaycluster/postroad", path)?;
             let texts = [r#""True""#, "ImageNotLoaded", absent, "cluster.image"];
@@ -110,7 +111,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
         let mut edges = Vec::new();
         for pod in relay.pod_names("edgepool")? {
             let edge = relay.edge_pod_address(&pod)?;
-            relay.poll_until_ok("the edge shows its certificate", SHORT_TIMEOUT, || {
+            relay.poll_until_ok("the edge shows its certificate", hang_timeout(), || {
                 served_certificate(edge)
             })?;
             edges.push((
@@ -121,27 +122,23 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
         }
         let new = store_new_certificate_in_secret(&relay, files.path())?;
         for (session, edge, file) in &mut edges {
-            relay.poll_until_ok(
-                "the kubelet writes the certificate",
-                2 * SHORT_TIMEOUT,
-                || {
-                    ensure!(fs::read_to_string(&*file)? == new, "still the old one");
-                    Ok(())
-                },
-            )?;
+            relay.poll_until_ok("the kubelet writes the certificate", hang_timeout(), || {
+                ensure!(fs::read_to_string(&*file)? == new, "still the old one");
+                Ok(())
+            })?;
             let written = Instant::now();
-            relay.poll_until_ok(
-                "the edge shows the new one",
-                CERTIFICATE_RELOAD_TIMEOUT,
-                || {
-                    ensure!(
-                        served_certificate(*edge)?.trim() == new.trim(),
-                        "still the old one"
-                    );
-                    Ok(())
-                },
+            relay.poll_until_ok("the edge shows the new one", hang_timeout(), || {
+                ensure!(
+                    served_certificate(*edge)?.trim() == new.trim(),
+                    "still the old one"
+                );
+                Ok(())
+            })?;
+            check_time_limit(
+                "serving a new certificate",
+                written.elapsed(),
+                CERTIFICATE_RELOAD_TIME_LIMIT,
             )?;
-            eprintln!("{edge}: shown {:?} after it was written", written.elapsed());
             let answer = session.send_command("NOOP")?;
             ensure!(answer.starts_with("250"), "an open session: {answer}");
         }

@@ -5,10 +5,11 @@ use std::os::unix::fs::chown;
 
 use anyhow::{Result, ensure};
 use harness::kubernetes::KubernetesCluster;
+use harness::wait::hang_timeout;
 use serde_json::json;
 
 use crate::readme::manual_shell_block;
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 
 const TEST_NAMESPACE: &str = "volumes";
 const QUEUE_POOL_RESOURCE: &str = "queuepool/postroad";
@@ -48,7 +49,7 @@ fn resize_queue_volumes(cluster: &KubernetesCluster, size: &str, reason: &str) -
 }
 
 fn wait_for_ready_reason(cluster: &KubernetesCluster, reason: &str) -> Result<()> {
-    cluster.poll_until_ok(reason, SHORT_TIMEOUT, || {
+    cluster.poll_until_ok(reason, hang_timeout(), || {
         let path = "{.status.conditions[?(@.type=='Ready')].reason}";
         let found = cluster.get_jsonpath(TEST_NAMESPACE, QUEUE_POOL_RESOURCE, path)?;
         ensure!(found == reason, "{found}");

@@ -225,7 +225,7 @@ mod tests {
         )
         .unwrap();
         assert!(
-            busy.wait(Duration::from_secs(60), || true)
+            busy.wait(crate::wait::hang_timeout(), || true)
                 .unwrap()
                 .success()
         );

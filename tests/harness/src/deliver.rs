@@ -11,14 +11,11 @@ use rpc::client::{QueueClient, SettleOutcome};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// The fake delivery node fails if it completes no queue item for this long. Allows for a
-/// ten-second disk stall and the following leader election.
-const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::wait::hang_timeout;
+
 /// Reopen the lease sessions after this long without an event: the leader has changed or a response
 /// was lost.
 const IDLE_SESSION_REOPEN_DELAY: Duration = Duration::from_secs(2);
-/// Timeout for leaders to be elected.
-const LEADER_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flow-control credit that exceeds what any test appends.
 const LARGE_FLOW_CONTROL_CREDIT: v1::Credit = v1::Credit {
@@ -57,7 +54,7 @@ pub struct DeliveryStats {
 /// retries settles, like a real delivery node.
 ///
 /// # Errors
-/// Fails after 30 s without progress, or if a body's length differs from its message's size.
+/// Fails if the queue hangs, or if a body's length differs from its message's size.
 pub async fn lease_and_settle_all_items(
     client: &QueueClient,
     shards: u32,
@@ -73,7 +70,7 @@ pub async fn lease_and_settle_all_items(
     while settled.len() < expected {
         let (count, opened) = (settled.len(), leases.session_open_rounds);
         ensure!(
-            since.elapsed() < NO_PROGRESS_TIMEOUT,
+            since.elapsed() < hang_timeout(),
             "{count} of {expected} items are delivered, after {handouts} handouts and {opened} times opened lease sessions"
         );
         tokio::select! {
@@ -160,7 +157,7 @@ impl<'a> LeaseStreams<'a> {
     async fn open(&mut self) {
         self.session_open_rounds += 1;
         self.streams.shutdown().await;
-        let Ok(view) = self.client.wait_for_topology(LEADER_ELECTION_TIMEOUT).await else {
+        let Ok(view) = self.client.wait_for_topology(hang_timeout()).await else {
             return;
         };
         for (address, groups) in view.shards_by_leader() {

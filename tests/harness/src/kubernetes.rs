@@ -15,6 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::child::run;
 use crate::netns;
 use crate::postfix::{self, Postfix, PostfixConfig};
+use crate::wait::poll_until;
 
 /// Address of the external mail server (see `tests/cluster/lib.sh`). `mx.test` in the cluster's
 /// DNS.
@@ -291,17 +292,9 @@ impl ExternalMailServer {
     ///
     /// # Errors
     /// Fails if there are more, or still fewer after `limit`.
-    pub fn wait_for_messages(
-        &self,
-        user: &str,
-        messages: usize,
-        limit: Duration,
-    ) -> Result<Vec<String>> {
-        let end = Instant::now() + limit;
+    pub fn wait_for_messages(&self, user: &str, messages: usize) -> Result<Vec<String>> {
         let new = self.dir.path().join("mail").join(user).join("new");
-        while fs::read_dir(&new).map_or(0, Iterator::count) < messages && Instant::now() < end {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        poll_until(|| fs::read_dir(&new).map_or(0, Iterator::count) >= messages);
         let mut found = Vec::new();
         for entry in fs::read_dir(&new).into_iter().flatten() {
             let entry = entry?;

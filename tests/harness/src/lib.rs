@@ -12,3 +12,4 @@ pub mod process;
 pub mod program;
 pub mod provider;
 pub mod queue;
+pub mod wait;

@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::child::{Process, program_exists, run};
+use crate::wait::hang_timeout;
 
-/// Startup timeout. Postfix checks all its files at startup, which is slow on a loaded machine.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Perl script that writes a password to the Cyrus SASL database, so that no SASL tool is needed.
 const SET_PASSWORD_SCRIPT: &str = r#"
 use DB_File; use Fcntl;
@@ -125,7 +124,7 @@ impl Postfix {
     fn wait_until_ready(&mut self) -> Result<()> {
         let (pid, until) = (
             self.dir.join("spool/pid/master.pid"),
-            Instant::now() + START_TIMEOUT,
+            Instant::now() + hang_timeout(),
         );
         let public = self.dir.join("spool/public/qmgr");
         while !(pid.exists() && public.exists()) {

@@ -18,6 +18,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::wait::{eventually, hang_timeout};
+
 /// Settings for starting in-process queue nodes.
 #[derive(Clone)]
 pub struct QueueClusterOptions {
@@ -215,8 +217,7 @@ impl InProcessQueueCluster {
     /// Waits until a node knows a leader of every group.
     pub async fn wait_until_ready(&mut self, node: u64) -> Result<()> {
         let running = self.running.get_mut(&node).context("it does not run")?;
-        let waited =
-            tokio::time::timeout(Duration::from_secs(20), running.ready.wait_for(|r| *r)).await;
+        let waited = tokio::time::timeout(hang_timeout(), running.ready.wait_for(|r| *r)).await;
         if matches!(waited, Ok(Ok(_))) {
             return Ok(());
         }
@@ -228,7 +229,7 @@ impl InProcessQueueCluster {
                 .task
                 .await??;
         }
-        bail!("node {node} has no leaders after 20 s")
+        bail!("node {node} learns of no leaders")
     }
 
     /// Stops a node gracefully and returns its result.
@@ -239,21 +240,18 @@ impl InProcessQueueCluster {
         // Other tasks may hold the directory lock and the listeners briefly after `run` returns. A
         // real process would release them on exit.
         let addresses = [&self.peers[&node], &self.clients[&node]];
-        for _ in 0..100 {
-            if queue_node::identity::DataDirLock::acquire(&self.data_dir(node)).is_ok()
+        eventually("the node releases its directory and ports", async || {
+            queue_node::identity::DataDirLock::acquire(&self.data_dir(node)).is_ok()
                 && (addresses.iter()).all(|it| std::net::TcpListener::bind(it).is_ok())
-            {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        })
+        .await;
         Ok(ended)
     }
 
     /// Waits for a node to exit and returns its result.
     pub async fn wait_for_exit(&mut self, node: u64) -> Result<Result<(), queue_node::Error>> {
         let running = self.running.remove(&node).context("it does not run")?;
-        Ok(tokio::time::timeout(Duration::from_secs(20), running.task).await??)
+        Ok(tokio::time::timeout(hang_timeout(), running.task).await??)
     }
 
     /// Returns a queue client with the certificate of `role` (`edge`, `delivery` or
@@ -282,6 +280,25 @@ impl InProcessQueueCluster {
             name: role.to_owned(),
         })
     }
+}
+
+/// Waits until every reachable node has flushed the state of all entries that are committed now.
+pub async fn wait_until_flushed(admin: &QueueClient) {
+    let groups = async || -> Vec<v1::GroupStatus> {
+        let statuses = admin.admin_client().all_node_statuses().await;
+        let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
+        statuses.flat_map(|status| status.groups).collect()
+    };
+    let before = groups().await;
+    let is_flushed = |now: &v1::GroupStatus| {
+        let mut replicas = before.iter().filter(|it| it.group == now.group);
+        replicas.all(|it| it.committed <= now.durable_applied)
+    };
+    eventually("the nodes flush their state", async || {
+        let now = groups().await;
+        now.len() >= before.len() && now.iter().all(is_flushed)
+    })
+    .await;
 }
 
 /// Returns a loopback address with a currently free port.

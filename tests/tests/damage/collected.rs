@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use harness::process::damage::{
     DAMAGED_NODE, HEALTHY_NODES, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, STATE_FLUSH_WAIT,
-    WAIT_TIMEOUT, file_sizes_recursive, parse_repaired_entries, start_damaged_node,
-    stop_damaged_node, wait_for_healthy_nodes, wait_until_repaired,
+    file_sizes_recursive, parse_repaired_entries, start_damaged_node, stop_damaged_node,
+    wait_for_healthy_nodes, wait_until_repaired,
 };
 use harness::process::records::{RECORD_HEADER_BYTES, WalRecord, flip_bit, read_wal_records};
 use harness::process::sink::FinalDotVerdict;
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
 };
+use harness::wait::{Deadline, hang_timeout};
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::QueueClient;
 
@@ -77,17 +78,18 @@ fn relocated_records_of_queued_mail(data: &Path) -> BTreeMap<(u32, u64), Vec<Wal
 /// Sends mail until enough bodies are relocated, then waits for collection to stop.
 async fn send_until_collected(cluster: &mut Cluster, client: &mut LoadGenerator) {
     let data = cluster.data_dir(DAMAGED_NODE);
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let mut deadline = Deadline::start();
     let mut seen = 0;
     while seen < RELOCATED_BODIES_MIN {
+        deadline.note_progress(seen as u64);
         cluster.check_all_running().unwrap();
         let refusals = client.attempt_log.rejection_counts();
-        assert!(Instant::now() < until, "{seen} copies; {refusals:?}");
+        assert!(deadline.is_ahead(), "{seen} copies; {refusals:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
         seen = gc_relocated_records(&data).len();
     }
     client.stop().await;
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     // Collection continues under disk pressure, and a copy takes effect only after the next state
     // flush.
     loop {
@@ -119,7 +121,7 @@ async fn retry_waiting_items(admin: &QueueClient) {
 
 /// Waits until the corrupted node leads all groups.
 async fn wait_until_leads_all(admin: &QueueClient) {
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     loop {
         let seen = admin.admin_client().list_members().await;
         let led = seen.as_ref().is_ok_and(|members| {
@@ -192,10 +194,7 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let mut domains = vec!["live.test"; DEFERRED_ONE_IN as usize - 1];
     domains.push("parked.test");
     let load = MailWorkload {
@@ -269,7 +268,7 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
         ..MailWorkload::new(20, &["live.test"])
     };
     let mut meanwhile = LoadGenerator::start(&cluster.edges, more);
-    meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    meanwhile.wait_until_done().await.unwrap();
     flip_bit(&again[0].file, again[0].offset + 20).unwrap();
 
     // Corrupt a repaired body: the node must fetch it from another replica again.
@@ -290,7 +289,7 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     // from its disk.
     wait_until_leads_all(&admin).await;
     open.store(true, Ordering::SeqCst);
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     while cluster.queued_message_count(&admin).await.unwrap_or(1) > 0 {
         assert!(Instant::now() < until, "the queue is not empty");
         retry_waiting_items(&admin).await;

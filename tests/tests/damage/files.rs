@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use harness::process::damage::{
-    DAMAGED_NODE, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, STATE_FLUSH_WAIT, WAIT_TIMEOUT,
-    deliver_and_verify, file_sizes_recursive, queue_mail_and_stop_node, start_damaged_node,
-    stop_damaged_node, wait_for_healthy_nodes,
+    DAMAGED_NODE, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, deliver_and_verify,
+    file_sizes_recursive, queue_mail_and_stop_node, start_damaged_node, stop_damaged_node,
+    wait_for_healthy_nodes,
 };
 use harness::process::records::flip_bit;
 use harness::process::{Cluster, FakeNextHop, LoadGenerator, MailWorkload};
 use harness::queue;
+use harness::wait::hang_timeout;
 use proto::v1::append_request::What;
 use proto::v1::{self, AdminAction, ItemFilter};
 use rpc::client::{AppendResult, QueueClient};
@@ -47,7 +48,7 @@ async fn cluster_with_queued_mail(sink: &FakeNextHop) -> (Cluster, LoadGenerator
 }
 
 async fn wait_for_content(file: &Path, wanted: &[u8]) {
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     while std::fs::read(file).unwrap() != wanted {
         assert!(Instant::now() < until, "{}", file.display());
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -215,7 +216,7 @@ async fn append_filler_message(client: &QueueClient) {
 
 /// Appends until a journal is sealed, which fjall does after 64 MB.
 async fn seal_a_journal(client: &QueueClient, data: &Path) {
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     let mut count = 0;
     while metadata_journal_paths(data).len() < 2 {
         assert!(Instant::now() < until, "{count} messages fill no journal");
@@ -233,17 +234,14 @@ async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
     let sink = FakeNextHop::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     let appender = cluster.edge_role_client().unwrap();
-    appender
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    appender.wait_for_topology(hang_timeout()).await.unwrap();
     assert_eq!(
         start_damaged_node(&mut cluster).await.unwrap(),
         NodeStartOutcome::Ready
     );
     let data = cluster.data_dir(DAMAGED_NODE);
     seal_a_journal(&appender, &data).await;
-    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    queue::wait_until_flushed(&cluster.admin_client().unwrap()).await;
     stop_damaged_node(&mut cluster).await.unwrap();
     let journals = metadata_journal_paths(&data);
     assert!(journals.len() >= 2, "{journals:?}");
@@ -283,10 +281,7 @@ async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
         NodeStartOutcome::Ready
     );
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let ballast = ItemFilter {
         destination: FILLER_DOMAIN.to_owned(),
         ..ItemFilter::default()

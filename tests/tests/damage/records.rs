@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use harness::process::damage::{
-    DAMAGED_NODE, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, STATE_FLUSH_WAIT, WAIT_TIMEOUT,
+    DAMAGED_NODE, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, STATE_FLUSH_WAIT,
     copy_dir_recursive, damaged_node_log_tail, deliver_and_verify, file_sizes_recursive,
     queue_mail_and_stop_node, start_damaged_node, stop_damaged_node, wait_for_healthy_nodes,
     wait_until_repaired,
@@ -18,6 +18,7 @@ use harness::process::records::{RECORD_HEADER_BYTES, WalRecord, flip_bit, read_w
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, pick_by_test_size,
 };
+use harness::queue::wait_until_flushed;
 
 async fn cluster_with_queued_mail(sink: &FakeNextHop) -> (Cluster, LoadGenerator) {
     let load = MailWorkload {
@@ -152,7 +153,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
         ..MailWorkload::new(20, &["d0.test"])
     };
     let mut meanwhile = LoadGenerator::start(&cluster.edges, more);
-    meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    meanwhile.wait_until_done().await.unwrap();
 
     // Padding after a batch is ignored, and corrupt bodies are repaired from another replica.
     let gap = all.iter().zip(all.iter().skip(1)).find(|(a, b)| {
@@ -199,8 +200,8 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
         ..MailWorkload::new(pick_by_test_size(600, 2_000), &["d0.test"])
     };
     let mut second = LoadGenerator::start(&cluster.edges, more);
-    second.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    second.wait_until_done().await.unwrap();
+    wait_until_flushed(&cluster.admin_client().unwrap()).await;
     stop_damaged_node(&mut cluster).await.unwrap();
     let all = read_wal_records(&cluster.data_dir(DAMAGED_NODE)).unwrap();
     let oldest = all[0].file.clone();

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
-use harness::process::damage::{STATE_FLUSH_WAIT, WAIT_TIMEOUT, file_sizes_recursive};
+use harness::process::damage::file_sizes_recursive;
 use harness::process::node::program;
 use harness::process::records::{WalRecord, flip_bit, read_wal_records};
 use harness::process::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
+use harness::queue::wait_until_flushed;
+use harness::wait::hang_timeout;
 
 /// Runs `postroad queue salvage`. Returns its exit code and the files that it wrote, by name.
 fn run_salvage_command(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) {
@@ -60,21 +61,18 @@ async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
     (spec.queues, spec.edges, spec.deliveries) = (1, 1, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let load = |first, count| MailWorkload {
         size_range: (3_000, 9_000),
         first_id: first,
         ..MailWorkload::new(count, &["d0.test"])
     };
     let mut client = LoadGenerator::start(&cluster.edges, load(0, MESSAGE_COUNT - 10));
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    client.wait_until_done().await.unwrap();
+    wait_until_flushed(&cluster.admin_client().unwrap()).await;
     // The last messages exist only in the log, not yet in the metadata.
     let mut last = LoadGenerator::start(&cluster.edges, load(MESSAGE_COUNT - 10, 10));
-    last.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    last.wait_until_done().await.unwrap();
     cluster.kill("queue-1").unwrap();
     let data = cluster.data_dir("queue-1");
     let all = read_wal_records(&data).unwrap();

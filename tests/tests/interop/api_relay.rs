@@ -12,12 +12,11 @@ use harness::child::{Process, run};
 use harness::clients::mail_client_sources_dir;
 use harness::process::node::program;
 use harness::program::start_with_log_file;
+use harness::wait::poll_until;
 use serde_json::Value;
 
-use super::MAIL_ARRIVAL_TIMEOUT;
 use super::relay::{RELAY_IP, Relay, with_relay};
 use super::site::DEBIAN_PYTHON_PATH;
-use super::world::poll_until;
 
 /// The relay's HTTPS listener.
 pub const API_URL: &str = "https://relay.example:8443";
@@ -91,7 +90,7 @@ impl<'r> ApiRelay<'r> {
         for address in [(RELAY_IP, API_PORT), ("127.0.0.1", NEXT_HOP_PORT)] {
             let connects = || relay.run_in_network(|| TcpStream::connect(address).is_ok());
             ensure!(
-                poll_until(MAIL_ARRIVAL_TIMEOUT, || connects().unwrap_or(false)),
+                poll_until(|| connects().unwrap_or(false)),
                 "nothing listens on {address:?}; the next hop needs python3-aiosmtpd and \
                  python3-dkim:\n{}",
                 fs::read_to_string(relay.dir().join("next-hop.log"))?
@@ -130,7 +129,7 @@ impl<'r> ApiRelay<'r> {
     /// Waits for one message at the next hop, and removes and returns its description.
     pub fn take_message(&self) -> Result<Value> {
         let first = || Some(fs::read_dir(&self.inbox).ok()?.next()?.ok()?.path());
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || first().is_some());
+        poll_until(|| first().is_some());
         let path = first().context("no message arrived")?;
         let description = serde_json::from_slice(&fs::read(&path)?)?;
         fs::remove_file(path)?;

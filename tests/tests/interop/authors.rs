@@ -6,12 +6,13 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 use parking_lot::Mutex;
 
+use super::SmtpSession;
 use super::recording_hop::NextHops;
 use super::signatures::{DkimTestKey, verified_dkim_domains};
-use super::world::{poll_until, start_postroad_up};
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use super::world::start_postroad_up;
 
 const PASSWORD: &str = "a long password";
 /// For each message: whether the client logs in, its From, the From that leaves, and the domain
@@ -65,7 +66,7 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
     let _relay = start_postroad_up(dir.path(), &edge, &resources)?;
     let log = || fs::read_to_string(dir.path().join("up.log")).unwrap_or_default();
     let greets = || SmtpSession::open(&edge).is_ok();
-    ensure!(poll_until(MAIL_ARRIVAL_TIMEOUT, greets), "{}", log());
+    ensure!(poll_until(greets), "{}", log());
 
     for (logs_in, given, sent, domain) in MESSAGES {
         let mut session = SmtpSession::open(&edge)?;
@@ -79,7 +80,7 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
         session.expect("RCPT TO:<ann@far.test>", 250)?;
         session.send_content(format!("From: {given}\nTo: ann@far.test\n\ntext\n").as_bytes())?;
         let arrived = Mutex::new(None);
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
+        poll_until(|| {
             *arrived.lock() = next_hops.take_accepted().pop();
             arrived.lock().is_some()
         });

@@ -4,9 +4,10 @@ use std::process::Command;
 
 use anyhow::ensure;
 use harness::child::run;
+use harness::wait::poll_until;
 
-use super::world::{TestEnvOptions, poll_until};
-use super::{MAIL_ARRIVAL_TIMEOUT, fragile_message, with_test_env};
+use super::world::TestEnvOptions;
+use super::{fragile_message, with_test_env};
 
 /// Python script that sends a file with BDAT: first in 7-byte chunks, which split CRLFs and leading
 /// dots, then in 64 KiB chunks. The last chunk is empty.
@@ -38,15 +39,11 @@ fn bdat_message_is_relayed_unchanged() {
         run(Command::new("python3")
             .args(["-c", BDAT_CLIENT_SCRIPT, world.relay_address()])
             .arg(file.path()))?;
-        let got = world
-            .wait_for_messages("alice", 1, MAIL_ARRIVAL_TIMEOUT)?
-            .remove(0);
+        let got = world.wait_for_messages("alice", 1)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         // Postfix logs a session's command counts when the session ends.
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, || world
-                .next_hop_log()
-                .contains(" bdat=")),
+            poll_until(|| world.next_hop_log().contains(" bdat=")),
             "Postfix got no BDAT"
         );
         ensure!(!world.next_hop_log().contains(" data="), "Postfix got DATA");

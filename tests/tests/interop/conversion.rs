@@ -6,6 +6,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use harness::wait::hang_timeout;
 use mail_parser::{Message, MessageParser, MimeHeaders, PartType};
 
 use super::forms::{MessageKind, ThirdPartySigners};
@@ -18,8 +19,6 @@ const CONVERSION_DOC_PATH: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/design/conversion.md");
 /// Environment variable that makes the test write its results to the page.
 const WRITE_TABLE_ENV: &str = "POSTROAD_WRITE_TABLE";
-/// Timeout for all messages to arrive or bounce on a busy machine.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: usize = 998;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -88,7 +87,7 @@ fn collect_outcomes(
             sent.push((form, is_signed, content));
         }
     }
-    let until = Instant::now() + DELIVERY_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     let (mut found, mut faults) = (BTreeMap::new(), Vec::new());
     for (form, is_signed, content) in &sent {
         for next_hop in &world.next_hops {

@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use harness::child::process_tree_cpu_time;
 use harness::process::pick_by_test_size;
+use harness::wait::poll_until;
 
-use super::MAIL_ARRIVAL_TIMEOUT;
 use super::rspamd::Rspamd;
 use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Relay, SendOptions, message_from_shop};
-use super::world::{poll_until, relay_domain_yaml};
+use super::world::relay_domain_yaml;
 
 /// Concurrent clients, so that messages share log syncs as on a busy relay.
 const CONCURRENT_CLIENTS: usize = 10;
@@ -61,9 +61,7 @@ impl BenchmarkCase<'_> {
                 .into_iter()
                 .try_for_each(|client| client.join().expect("no client panics"))
         })?;
-        let arrived = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-            site.sink.distinct_message_count() as u64 == ids.end
-        });
+        let arrived = poll_until(|| site.sink.distinct_message_count() as u64 == ids.end);
         ensure!(arrived, "not all mail arrived");
         Ok((spent() - before) * 1e6 / (ids.end - ids.start) as f64)
     }

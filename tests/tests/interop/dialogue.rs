@@ -2,12 +2,9 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
-
-/// Read timeout.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+use harness::wait::hang_timeout;
 
 /// A minimal SMTP client connection that has received the server's greeting.
 pub struct SmtpSession {
@@ -19,7 +16,7 @@ impl SmtpSession {
     pub fn open(address: &str) -> Result<SmtpSession> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(READ_TIMEOUT))?;
+        stream.set_read_timeout(Some(hang_timeout()))?;
         let mut dialogue = SmtpSession {
             stream: BufReader::new(stream),
         };

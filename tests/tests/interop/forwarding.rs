@@ -9,12 +9,13 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::postfix::{self, Postfix};
 use harness::queue::free_address;
+use harness::wait::poll_until;
 use serde_json::{Map, json};
 
+use super::SmtpSession;
 use super::next_hops::mailbox_config;
 use super::site::{DEBIAN_PYTHON_PATH, DnsTestEnv, message_from_shop};
-use super::world::{poll_until, start_postroad_up_with_resolver};
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use super::world::start_postroad_up_with_resolver;
 
 /// Prints mailauth's SPF, DKIM and ARC results, and the length of the chain.
 const MAILAUTH_SCRIPT: &str = r#"
@@ -77,7 +78,7 @@ fn forwarded_mail_passes_spf_and_arc_and_its_bounce_reaches_the_sender() -> Resu
     let _up = start_postroad_up_with_resolver(&site.resolver, &at("up"), &edge, &resources)?;
     let logs = || fs::read_to_string(at("up/up.log")).unwrap_or_default() + &postfix.read_log();
     let greet = || SmtpSession::open(&back).is_ok() && SmtpSession::open(&edge).is_ok();
-    ensure!(poll_until(MAIL_ARRIVAL_TIMEOUT, greet), "{}", logs());
+    ensure!(poll_until(greet), "{}", logs());
 
     let send = |to: &str, message: &str| {
         let mut session = SmtpSession::open(&edge)?;
@@ -94,7 +95,7 @@ fn forwarded_mail_passes_spf_and_arc_and_its_bounce_reaches_the_sender() -> Resu
                 .next()?;
             fs::read_to_string(file.ok()?.path()).ok()
         };
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || read().is_some());
+        poll_until(|| read().is_some());
         read().with_context(logs)
     };
     let plain = message_from_shop(

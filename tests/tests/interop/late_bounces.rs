@@ -9,10 +9,11 @@ use harness::child::run;
 use harness::postfix::{self, Postfix};
 use harness::process::node::program;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 
+use super::SmtpSession;
 use super::next_hops::mailbox_config;
-use super::world::{poll_until, relay_domain_yaml, start_postroad_up};
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use super::world::{relay_domain_yaml, start_postroad_up};
 
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
@@ -57,21 +58,18 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
             .any(|file| fs::read_to_string(file.path()).is_ok_and(|mail| mail.contains(text)))
     };
     ensure!(
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || SmtpSession::open(&back).is_ok()),
+        poll_until(|| SmtpSession::open(&back).is_ok()),
         "{}",
         logs()
     );
     // Keep sending until return paths are signed. A new cluster signs them only after it has
     // upgraded its storage format.
     let signs = || send("alice@example.com").is_ok() && has("alice", "Return-Path: <pr1-");
-    ensure!(poll_until(MAIL_ARRIVAL_TIMEOUT, signs), "{}", logs());
+    ensure!(poll_until(signs), "{}", logs());
 
     send("gone@example.com")?;
     ensure!(
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || has(
-            "sender",
-            "X-Postfix; unknown user"
-        )),
+        poll_until(|| has("sender", "X-Postfix; unknown user")),
         "{}",
         logs()
     );
@@ -81,11 +79,6 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
             output.contains("late_bounce") && output.contains("unknown_recipient")
         })
     };
-    ensure!(
-        poll_until(MAIL_ARRIVAL_TIMEOUT, is_recorded),
-        "{:?}\n{}",
-        trace(),
-        logs()
-    );
+    ensure!(poll_until(is_recorded), "{:?}\n{}", trace(), logs());
     Ok(())
 }

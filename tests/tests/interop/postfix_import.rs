@@ -21,12 +21,12 @@ use harness::postfix::{self, Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 use message::header::split_fields;
 use serde_json::Value;
 
+use super::SmtpSession;
 use super::recording_hop::{NextHops, Transaction};
-use super::world::poll_until;
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 
 /// The outcomes in the import's report that tell the administrator of a difference.
 const NAMED_DIFFERENCES: [&str; 3] = ["restriction", "not_carried", "differs"];
@@ -170,7 +170,7 @@ impl Comparison {
         is_idle: impl Fn(usize) -> bool,
     ) -> Result<Vec<Vec<String>>> {
         let greets = || SmtpSession::open(server).is_ok();
-        ensure!(poll_until(MAIL_ARRIVAL_TIMEOUT, greets), "no greeting");
+        ensure!(poll_until(greets), "no greeting");
         let messages = list(&self.config["messages"]);
         let (mut outcomes, mut accepted) = (Vec::new(), 0);
         for (number, message) in messages.iter().enumerate() {
@@ -179,7 +179,7 @@ impl Comparison {
             let refused = refused.iter().map(|to| format!("refused {to}"));
             outcomes.push(refused.collect::<Vec<_>>());
         }
-        let is_done = poll_until(MAIL_ARRIVAL_TIMEOUT, || is_idle(accepted));
+        let is_done = poll_until(|| is_idle(accepted));
         ensure!(is_done, "mail stays in the queue");
         for transaction in self.next_hops.take_accepted() {
             // Bounces have a subject of their own.

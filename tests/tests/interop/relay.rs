@@ -11,10 +11,10 @@ use harness::child::{Process, run};
 use harness::netns::NetworkNamespace;
 use harness::process::node::program;
 use harness::program::start_with_log_file;
+use harness::wait::poll_until;
 use serde_json::Value;
 
-use super::world::poll_until;
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use super::SmtpSession;
 
 pub const RELAY_HOSTNAME: &str = "relay.example";
 /// The relay's address, which its clients share. It is in the network that may log in without TLS.
@@ -76,11 +76,7 @@ impl Relay {
             let opened = self.run_in_network(|| SmtpSession::open(&starttls).is_ok());
             opened.unwrap_or(false)
         };
-        ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, greets),
-            "nobody greets:\n{}",
-            self.read_log()
-        );
+        ensure!(poll_until(greets), "nobody greets:\n{}", self.read_log());
         Ok(())
     }
 
@@ -161,7 +157,7 @@ impl Relay {
         let before = count();
         change()?;
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, || count() > before),
+            poll_until(|| count() > before),
             "the change is not taken:\n{}",
             self.read_log()
         );

@@ -13,13 +13,12 @@ use harness::process::node::program;
 use harness::process::sink::ReceivedMessage;
 use harness::process::{LoadGenerator, MailWorkload};
 use harness::program::start_with_log_file;
+use harness::wait::poll_until;
 use message::Digest;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
-use super::MAIL_ARRIVAL_TIMEOUT;
 use super::site::DnsTestEnv;
-use super::world::poll_until;
 
 /// The header field that rspamd adds to a message whose score reaches `add_header`.
 const SPAM_HEADER: &[u8] = b"X-Spam: Yes\r\n";
@@ -84,7 +83,7 @@ impl Rspamd {
         let process = start_with_log_file(dir, "rspamd", &mut command);
         self.process = Some(process.context("install it, on Debian with: apt-get install rspamd")?);
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, || self.is_listening()),
+            poll_until(|| self.is_listening()),
             "rspamd does not listen:\n{}",
             fs::read_to_string(dir.join("rspamd.log"))?
         );
@@ -148,7 +147,7 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
         let attempts = || client.attempt_log.attempts().values().flatten().count();
         let enough = attempts() + SUBMISSION_ATTEMPTS_PER_PHASE;
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, || attempts() >= enough),
+            poll_until(|| attempts() >= enough),
             "mail stands still:\n{}",
             relay.log_tail()
         );
@@ -158,7 +157,7 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
     let killed = Instant::now();
     rspamd.kill();
     ensure!(
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || !rspamd.is_listening()),
+        poll_until(|| !rspamd.is_listening()),
         "rspamd still listens"
     );
     wait_for_attempts()?;
@@ -184,9 +183,7 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
     }
     let has_arrived = |id: &u64| site.sink.first_accepted_at(*id).is_some();
     if on_failure == "Hold" {
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-            accepted.iter().all(|(id, ran)| !ran || has_arrived(id))
-        });
+        poll_until(|| accepted.iter().all(|(id, ran)| !ran || has_arrived(id)));
         for (id, copies) in site.sink.received_by_message_id() {
             let marked = has_spam_header(&copies[0], &client.load.message_content(id))?;
             ensure!(marked, "message {id} was neither scanned nor held");
@@ -199,9 +196,7 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
         let done = serde_json::from_str::<serde_json::Value>(&answer)?["done"].as_u64();
         counts.released = done.context(answer)?.try_into()?;
     }
-    poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-        accepted.iter().all(|(id, _)| has_arrived(id))
-    });
+    poll_until(|| accepted.iter().all(|(id, _)| has_arrived(id)));
     let mut arrived = site.sink.received_by_message_id();
     for (id, ran) in &accepted {
         let copies = arrived.remove(id).unwrap_or_default();

@@ -12,12 +12,13 @@ use harness::child::{Process, run};
 use harness::process::FakeNextHop;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+use super::SmtpSession;
 use super::verification::auth_results_fields;
-use super::world::{poll_until, postroad_up_command, relay_domain_yaml};
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use super::world::{postroad_up_command, relay_domain_yaml};
 use test_support::knot::{self, Knot};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -150,9 +151,7 @@ impl DnsTestEnv {
             address,
             dir,
         };
-        let greets = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-            SmtpSession::open(&relay.address).is_ok()
-        });
+        let greets = poll_until(|| SmtpSession::open(&relay.address).is_ok());
         ensure!(greets, "nobody greets:\n{}", relay.log_tail());
         Ok(relay)
     }
@@ -160,9 +159,7 @@ impl DnsTestEnv {
     /// Waits for a message and returns its `Authentication-Results`, or an empty string if it has
     /// none.
     pub fn wait_for_auth_results(&self, id: u64) -> Result<String> {
-        let wait_for_auth_results = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-            self.sink.first_accepted_at(id).is_some()
-        });
+        let wait_for_auth_results = poll_until(|| self.sink.first_accepted_at(id).is_some());
         ensure!(wait_for_auth_results, "message {id} did not arrive");
         Ok(auth_results_fields(&self.sink.received_by_message_id()[&id][0].prefix).concat())
     }

@@ -11,10 +11,10 @@ use harness::postfix::{self, Postfix};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 
+use super::SmtpSession;
 use super::next_hops::mailbox_config;
-use super::world::poll_until;
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 
 /// Each SASL mechanism, with the sender domain that uses it.
 const SASL_MECHANISMS_AND_DOMAINS: [(&str, &str); 3] = [
@@ -179,8 +179,7 @@ impl SmartHostEnv {
             dir,
         };
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, || SmtpSession::open(&world.edge)
-                .is_ok()),
+            poll_until(|| SmtpSession::open(&world.edge).is_ok()),
             "nobody greets:\n{}",
             world.logs()
         );
@@ -212,9 +211,7 @@ impl SmartHostEnv {
     }
 
     fn expect_delivered_count(&self, messages: usize) -> Result<()> {
-        let arrived = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-            self.provider.delivered_count() >= messages
-        });
+        let arrived = poll_until(|| self.provider.delivered_count() >= messages);
         let count = self.provider.delivered_count();
         ensure!(
             arrived && count == messages,
@@ -259,10 +256,7 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
             let log = world.provider.postfix.read_log();
             log.matches("disconnect from").count() >= SASL_MECHANISMS_AND_DOMAINS.len()
         };
-        ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, ended),
-            "an idle connection stays open"
-        );
+        ensure!(poll_until(ended), "an idle connection stays open");
         let (_, domain) = SASL_MECHANISMS_AND_DOMAINS[0];
         world.send_from_domain(domain)?;
         let waits = || {
@@ -271,7 +265,7 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
                 .is_ok_and(|list| list.contains("535"))
         };
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, waits),
+            poll_until(waits),
             "it does not wait: {}",
             world.run_queue_command(&["list"])?
         );
@@ -293,11 +287,7 @@ fn mail_is_deferred_until_client_certificate_is_trusted() {
                 .unwrap_or_default()
         };
         let waits = || list().contains("certificate");
-        ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, waits),
-            "it does not wait: {}",
-            list()
-        );
+        ensure!(poll_until(waits), "it does not wait: {}", list());
         world.expect_delivered_count(0)?;
         for file in ["tls.crt", "tls.key"] {
             let own = world.dir.path().join("files/secrets/own");

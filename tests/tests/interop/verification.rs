@@ -8,13 +8,14 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::queue::free_address;
+use harness::wait::poll_until;
 
 use test_support::knot;
 
+use super::SmtpSession;
 use super::next_hops::{MailServerKind, NextHopServer};
 use super::signatures::DkimTestKey;
-use super::world::{poll_until, relay_domain_yaml, start_postroad_up_with_resolver};
-use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use super::world::{relay_domain_yaml, start_postroad_up_with_resolver};
 use knot::Knot;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -85,7 +86,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
     };
     for address in [&edge, &postfix.address, &strict.address] {
         ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, || SmtpSession::open(address).is_ok()),
+            poll_until(|| SmtpSession::open(address).is_ok()),
             "nobody greets:\n{}",
             logs()
         );
@@ -112,7 +113,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
         ))
     };
     let arrived = |at: &NextHopServer, user: &str| -> Result<Vec<String>> {
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
+        poll_until(|| {
             at.delivered_message(user)
                 .is_ok_and(|found| found.is_some())
         });

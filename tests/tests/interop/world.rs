@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::child::{Process, run};
@@ -13,6 +12,7 @@ use harness::postfix::{self, Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 
 use super::conversion::all_mailbox_names;
 use super::next_hops::{MailServerKind, NextHopServer, mailbox_config};
@@ -20,8 +20,6 @@ use super::signatures::DkimTestKey;
 
 /// The domain whose mail the relay signs, if [`TestEnvOptions::next_hops`] is not empty.
 pub const SIGNED_DOMAIN: &str = "signed.test";
-/// Timeout for all servers to start on a busy machine.
-const SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for the test environment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -112,7 +110,7 @@ impl TestEnv {
         for address in addresses.into_iter().chain(further) {
             let listens = || super::SmtpSession::open(address).is_ok();
             ensure!(
-                poll_until(SERVER_STARTUP_TIMEOUT, listens),
+                poll_until(listens),
                 "nobody greets at {address}:\n{}",
                 world.logs()
             );
@@ -201,13 +199,8 @@ impl TestEnv {
 
     /// Waits until a mailbox has `messages` messages and returns them. More are an error, since
     /// they would be duplicates.
-    pub fn wait_for_messages(
-        &self,
-        mailbox: &str,
-        messages: usize,
-        limit: Duration,
-    ) -> Result<Vec<Vec<u8>>> {
-        poll_until(limit, || self.message_count(mailbox) >= messages);
+    pub fn wait_for_messages(&self, mailbox: &str, messages: usize) -> Result<Vec<Vec<u8>>> {
+        poll_until(|| self.message_count(mailbox) >= messages);
         let mut found = Vec::new();
         for entry in fs::read_dir(self.mailbox_dir(mailbox).join("new"))
             .into_iter()
@@ -217,9 +210,8 @@ impl TestEnv {
         }
         if found.len() != messages {
             bail!(
-                "{mailbox} has {} message(s) instead of {messages} after {} s",
-                found.len(),
-                limit.as_secs()
+                "{mailbox} has {} message(s) instead of {messages}",
+                found.len()
             );
         }
         Ok(found)
@@ -242,20 +234,6 @@ impl TestEnv {
 
     fn mailbox_dir(&self, mailbox: &str) -> PathBuf {
         self.dir.path().join("back/mail").join(mailbox)
-    }
-}
-
-/// Polls a condition until it is true. Returns `false` on timeout.
-pub fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
-    let end = Instant::now() + limit;
-    loop {
-        if condition() {
-            return true;
-        }
-        if Instant::now() > end {
-            return false;
-        }
-        std::thread::sleep(Duration::from_millis(50));
     }
 }
 

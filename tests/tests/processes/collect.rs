@@ -11,12 +11,11 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::{Deadline, hang_timeout};
 use proto::v1::AdminAction;
 use proto::v1::{DiskStatus, ItemFilter};
 use rpc::client::QueueClient;
 
-/// Timeout for all messages to be accepted and the queue to drain.
-const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Interval between disk usage checks.
 const DISK_USAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -75,10 +74,7 @@ async fn deferred_mail_does_not_pin_log_segments() {
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let mut domains = vec!["d0.test"; deferred_one_in - 1];
     domains.push("parked.test");
     let load = MailWorkload {
@@ -91,10 +87,12 @@ async fn deferred_mail_does_not_pin_log_segments() {
     let mut most = BTreeMap::<u64, u64>::new();
     let mut limit = 0;
     let mut next_report = Duration::ZERO;
+    let mut deadline = Deadline::start();
     while client.attempt_log.acked_count() < count {
+        deadline.note_progress(client.attempt_log.acked_count());
         cluster.check_all_running().unwrap();
         assert!(
-            begun.elapsed() < ACCEPT_AND_DRAIN_TIMEOUT,
+            deadline.is_ahead(),
             "{:?}",
             disk_status_by_node(&admin).await
         );
@@ -141,9 +139,9 @@ async fn deferred_mail_does_not_pin_log_segments() {
     // Let the next hop accept the deferred messages, to check that all of them are still intact.
     open.store(true, Ordering::SeqCst);
     let filter = ItemFilter::default();
-    let drain = Instant::now();
+    let deadline = Deadline::start();
     while cluster.queued_message_count(&admin).await.unwrap() > 0 {
-        assert!(drain.elapsed() < Duration::from_secs(90));
+        assert!(deadline.is_ahead());
         if let Ok((items, _)) = admin.admin_client().list_queue_items(&filter, 1_000).await {
             let of: Vec<_> = items.iter().filter_map(|i| i.item.clone()).collect();
             let _ = admin

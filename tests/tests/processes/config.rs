@@ -3,17 +3,15 @@
 
 use std::path::Path;
 use std::process::Output;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use harness::process::{Cluster, ClusterSpec, FakeNextHop};
+use harness::wait::{eventually, poll_until_ok};
 use rcgen::{KeyPair, PKCS_ED25519};
 use rpc::Role;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-
-/// Timeout for all waits, with slack for a loaded machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn describe_output(output: &Output) -> String {
     format!(
@@ -76,29 +74,23 @@ pub(crate) async fn send_message(edge: u16, from: &str, to: &str, message: &str)
 
 /// Waits until the fake next hop has received message `id`, and returns the message's first bytes.
 pub(crate) async fn wait_for_message(sink: &FakeNextHop, id: u64) -> String {
-    let until = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        if let Some(copies) = sink.received_by_message_id().get(&id) {
-            return String::from_utf8_lossy(&copies[0].prefix).into_owned();
-        }
-        assert!(Instant::now() < until, "message {id} did not arrive");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let has_arrived = async || sink.first_accepted_at(id).is_some();
+    eventually(&format!("message {id} arrives"), has_arrived).await;
+    String::from_utf8_lossy(&sink.received_by_message_id()[&id][0].prefix).into_owned()
 }
 
 /// Waits until `count` nodes watch the config and are up to date.
 pub(crate) async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
-    let until = Instant::now() + WAIT_TIMEOUT;
-    loop {
+    poll_until_ok(async || {
         let output = cluster.run_cli(&["config", "status", "-o", "json"]).await;
         let status = parse_stdout_json(&output.unwrap());
         let nodes = status["nodes"].as_array().unwrap();
         if nodes.len() == count && nodes.iter().all(|node| node["current"] == true) {
-            return status;
+            return Ok(status);
         }
-        assert!(Instant::now() < until, "{status:#}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        Err(format!("{status:#}"))
+    })
+    .await
 }
 
 pub(crate) fn sample_message(id: u64, from: &str) -> String {
@@ -252,6 +244,7 @@ async fn sealed_dkim_key_reaches_only_delivery_nodes() {
         "{}",
         describe_output(&without)
     );
+    wait_for_config_sync(&cluster, 7).await;
     let applied = cluster
         .run_cli(&["apply", "-f", &dir, "--seal", &seal_dir])
         .await

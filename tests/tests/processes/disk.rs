@@ -12,13 +12,12 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::{Deadline, hang_timeout};
 use rpc::client::QueueClient;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// Timeout for each wait in the full-disk tests, such as for a disk to fill or the queue to drain.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval between polls of the nodes' disk and queue status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A number of messages larger than the test disks can hold, so that the client keeps sending until
@@ -27,7 +26,8 @@ const UNLIMITED_MESSAGE_COUNT: u64 = 1_000_000;
 /// Recipients of a message that is meant to fill the metadata store: about 40 messages fill a
 /// memtable.
 const FILLER_MESSAGE_RECIPIENTS: usize = 400;
-/// Timeout for a filler message's 250. An edge delays the reply while the queue is unavailable.
+/// How long to wait for a filler message's 250 while the queue may be unavailable. An edge delays
+/// the reply for that time.
 const FILLER_MESSAGE_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a spec with queue nodes on disks of these sizes in MiB. The queue may use all but 16 MiB
@@ -90,10 +90,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     // Send slowly enough to observe the disks filling.
     let slow = MailWorkload {
         pause: Duration::from_millis(80),
@@ -107,7 +104,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         cluster.check_all_running().unwrap();
         assert_eq!(client.attempt_log.rejection_counts(), BTreeMap::new());
         assert!(
-            begun.elapsed() < WAIT_TIMEOUT,
+            begun.elapsed() < hang_timeout(),
             "{:?}",
             describe_disk_usage(&admin).await
         );
@@ -118,10 +115,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         "one full after {one_full} messages: {:?}",
         describe_disk_usage(&admin).await
     );
-    client
-        .wait_for_acks(one_full + 100, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_for_acks(one_full + 100).await.unwrap();
     assert_eq!(
         client.attempt_log.rejection_counts(),
         BTreeMap::new(),
@@ -129,10 +123,11 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     );
 
     // With two replicas full, clients get temporary rejections.
+    let begun = Instant::now();
     while client.attempt_log.rejection_counts().is_empty() {
         cluster.check_all_running().unwrap();
         assert!(
-            begun.elapsed() < WAIT_TIMEOUT,
+            begun.elapsed() < hang_timeout(),
             "{:?}",
             describe_disk_usage(&admin).await
         );
@@ -150,7 +145,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     while nodes_with_full_disk(&admin).await.len() < 2 {
         cluster.check_all_running().unwrap();
         assert!(
-            begun.elapsed() < WAIT_TIMEOUT,
+            begun.elapsed() < hang_timeout(),
             "{:?}",
             describe_disk_usage(&admin).await
         );
@@ -166,10 +161,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     for name in cluster.node_names_with_prefix("delivery-") {
         cluster.spawn_node(&name).unwrap();
     }
-    cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     println!(
         "drained in {:.1?}: {:?}",
         drain.elapsed(),
@@ -185,22 +177,20 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
             ..large_message_load(200)
         },
     );
-    after.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    after.wait_until_done().await.unwrap();
     println!("200 more after {:.1?}", drain.elapsed());
-    cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&after, &[&sink], &[]);
     tally.assert_ok();
     assert_eq!(tally.acked, 200);
     // Wait until only node 3, which has the smallest disk, is full. It is sent nothing that the
     // other nodes can commit without it, including delivery results, so it stays full until
     // replaced (`docs/operations/nodes.md`, Disks).
+    let deadline = Deadline::start();
     while nodes_with_full_disk(&admin).await.iter().any(|id| *id != 3) {
         cluster.check_all_running().unwrap();
         assert!(
-            drain.elapsed() < WAIT_TIMEOUT,
+            deadline.is_ahead(),
             "{:?}",
             describe_disk_usage(&admin).await
         );
@@ -222,10 +212,7 @@ async fn externally_filled_disks_recover_without_loss() {
     let (spec, disks, _dir) = spec_with_small_disks(&sink, [144, 144, 144]);
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let steady = MailWorkload {
         size_range: (2_000, 20_000),
         pause: Duration::from_millis(20),
@@ -237,10 +224,7 @@ async fn externally_filled_disks_recover_without_loss() {
     let held = pick_by_test_size(Duration::from_secs(8), Duration::from_secs(45));
     for filled in [&disks[..1], &disks[..]] {
         let before = client.attempt_log.acked_count();
-        client
-            .wait_for_acks(before + 200, WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        client.wait_for_acks(before + 200).await.unwrap();
         let others: Vec<_> = filled.iter().map(|disk| disk.fill().unwrap()).collect();
         let begun = Instant::now();
         tokio::time::sleep(held).await;
@@ -251,7 +235,7 @@ async fn externally_filled_disks_recover_without_loss() {
         }
         let back = Instant::now();
         client
-            .wait_for_acks(client.attempt_log.acked_count() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked_count() + 200)
             .await
             .unwrap();
         println!(
@@ -264,10 +248,7 @@ async fn externally_filled_disks_recover_without_loss() {
         );
     }
     client.stop().await;
-    cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     tally.assert_ok();
@@ -276,7 +257,7 @@ async fn externally_filled_disks_recover_without_loss() {
 
 /// Sends one message to [`FILLER_MESSAGE_RECIPIENTS`] long addresses. Returns whether it was
 /// accepted.
-async fn send_to_many_recipients(port: u16, domain: &str) -> bool {
+async fn send_to_many_recipients(port: u16, domain: &str, patience: Duration) -> bool {
     let recipient = |number: usize| format!("RCPT TO:<{number:064}@{domain}>\r\n");
     let recipients: String = (0..FILLER_MESSAGE_RECIPIENTS).map(recipient).collect();
     let dialogue = [
@@ -303,13 +284,13 @@ async fn send_to_many_recipients(port: u16, domain: &str) -> bool {
         }
         Some(())
     };
-    tokio::time::timeout(FILLER_MESSAGE_REPLY_TIMEOUT, session).await == Ok(Some(()))
+    tokio::time::timeout(patience, session).await == Ok(Some(()))
 }
 
 /// Moves the tables of a node's metadata store to `to`. The journal and log stay, so only fjall's
 /// background threads write there. On a shared disk, any writer could hit the limit first.
 async fn move_metadata_tables(cluster: &mut Cluster, node: &str, to: &Path) {
-    cluster.terminate(node, WAIT_TIMEOUT).await.unwrap();
+    cluster.terminate(node).await.unwrap();
     let tables = cluster.data_dir(node).join("meta/keyspaces");
     run(Command::new("mv").arg(&tables).arg(to)).unwrap();
     std::os::unix::fs::symlink(to, tables).unwrap();
@@ -344,8 +325,9 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
         .contains("reopening the queue node's storage")
     {
         cluster.check_all_running().unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "the store did not close");
-        accepted += u64::from(send_to_many_recipients(edge, &domain).await);
+        assert!(begun.elapsed() < hang_timeout(), "the store did not close");
+        accepted +=
+            u64::from(send_to_many_recipients(edge, &domain, FILLER_MESSAGE_REPLY_TIMEOUT).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let log = cluster.full_log(node).unwrap();
@@ -358,12 +340,12 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     let admin = cluster.admin_client().unwrap();
     let begun = Instant::now();
     while cluster.queued_message_count(&admin).await.unwrap_or(0) < accepted {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "accepted mail is missing");
+        assert!(begun.elapsed() < hang_timeout(), "accepted mail is missing");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    while !send_to_many_recipients(edge, &domain).await {
+    while !send_to_many_recipients(edge, &domain, hang_timeout()).await {
         cluster.check_all_running().unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "no mail is accepted");
+        assert!(begun.elapsed() < hang_timeout(), "no mail is accepted");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
@@ -384,11 +366,11 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     let process = cluster.node_process(node).unwrap();
     let begun = Instant::now();
     while process.exit_status().unwrap().is_none() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "the node did not stop");
-        send_to_many_recipients(edge, &domain).await;
+        assert!(begun.elapsed() < hang_timeout(), "the node did not stop");
+        send_to_many_recipients(edge, &domain, FILLER_MESSAGE_REPLY_TIMEOUT).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    assert!(!process.wait_for_exit(WAIT_TIMEOUT).await.unwrap().success());
+    assert!(!process.wait_for_exit().await.unwrap().success());
     let log = cluster.full_log(node).unwrap();
     // A table that was already being written runs out of space first. Then the reopening fails.
     let is_cause = |line: &str| {

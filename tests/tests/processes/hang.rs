@@ -7,13 +7,12 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::{check_time_limit, eventually, hang_timeout};
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-/// Timeout for all messages to be accepted and the queue to drain.
-const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// Deadline for redelivery: the 30 s lease session TTL, plus time to commit the expiry, grant a new
-/// lease and deliver.
-const REDELIVERY_DEADLINE: Duration = Duration::from_secs(35);
+/// Time limit for redelivery: the 30 s lease session TTL, plus time to commit the expiry, grant a
+/// new lease and deliver.
+const REDELIVERY_TIME_LIMIT: Duration = Duration::from_secs(35);
 
 fn cluster_spec_routing_to(sink: &FakeNextHop) -> ClusterSpec {
     let relays: Vec<(&str, u16)> = RECIPIENT_DOMAINS.iter().map(|d| (*d, sink.port)).collect();
@@ -27,52 +26,33 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     let sink = FakeNextHop::start_stalling_client_at_data("delivery-1.chaos.test")
         .await
         .unwrap();
-    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+    let mut cluster = Cluster::start_except_prefix(cluster_spec_routing_to(&sink), "delivery-2")
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = 60;
     let mut client =
         LoadGenerator::start(&cluster.edges, MailWorkload::new(count, &RECIPIENT_DOMAINS));
-    client
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
-    let begun = Instant::now();
-    // Wait three seconds, until the other delivery node's mail is delivered and that of
-    // `delivery-1` is stalled.
-    let rest = loop {
-        let (stalled, through) = (
-            sink.stalled_transaction_count(),
-            sink.distinct_message_count(),
-        );
-        if stalled > 0 && begun.elapsed() > Duration::from_secs(3) {
-            break count as usize - through;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(30), "nothing stalls");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    client.wait_until_done().await.unwrap();
+    let is_stalled = async || sink.stalled_transaction_count() > 0;
+    eventually("a stalled transaction", is_stalled).await;
+    cluster.start_nodes(&["delivery-2".into()]).await.unwrap();
     cluster.kill("delivery-1").unwrap();
     let killed = Instant::now();
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     let copies = sink.received_by_message_id();
     let last = copies.values().flatten().map(|copy| copy.at).max();
-    let took = last.map(|at| at.saturating_duration_since(killed));
-    println!("{tally}; {rest} messages were with the dead node, the last arrived after {took:.1?}");
+    println!("{tally}");
     tally.assert_ok();
-    assert!(rest > 0, "the dead node had something");
-    assert!(
-        took.is_some_and(|took| took <= REDELIVERY_DEADLINE),
-        "{took:?}"
-    );
+    let took = last.unwrap().saturating_duration_since(killed);
+    check_time_limit(
+        "from the kill to the last arrival",
+        took,
+        REDELIVERY_TIME_LIMIT,
+    )
+    .unwrap();
     assert!(
         copies.values().all(|copies| copies.len() == 1),
         "no final dot was sent, so nothing comes twice"
@@ -88,10 +68,7 @@ async fn paused_and_resumed_leader_loses_no_mail() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = pick_by_test_size(1_500, 20_000);
     let asleep = pick_by_test_size(Duration::from_secs(6), Duration::from_secs(60));
     let load = MailWorkload {
@@ -99,25 +76,16 @@ async fn paused_and_resumed_leader_loses_no_mail() {
         ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
     };
     let mut client = LoadGenerator::start(&cluster.edges, load);
-    client
-        .wait_for_acks(count / 10, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_for_acks(count / 10).await.unwrap();
     let victim = cluster.node_leading_most_shards(&admin).await.unwrap();
     cluster.node_process(&victim).unwrap().pause().unwrap();
     let at = Instant::now();
     tokio::time::sleep(asleep).await;
     cluster.node_process(&victim).unwrap().resume().unwrap();
     let woke = Instant::now();
-    client
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_until_done().await.unwrap();
     cluster.wait_until_ready(&victim).await.unwrap();
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
@@ -142,10 +110,7 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
     };
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = pick_by_test_size(1_500, 20_000);
     let apart = pick_by_test_size(Duration::from_secs(6), Duration::from_secs(60));
     let load = MailWorkload {
@@ -153,25 +118,16 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
         ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
     };
     let mut client = LoadGenerator::start(&cluster.edges, load);
-    client
-        .wait_for_acks(count / 10, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_for_acks(count / 10).await.unwrap();
     let victim = cluster.node_leading_most_shards(&admin).await.unwrap();
     let cut = cluster.partition_queue_node(&victim).unwrap();
     let at = Instant::now();
     tokio::time::sleep(apart).await;
     drop(cut);
     let healed = Instant::now();
-    client
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_until_done().await.unwrap();
     cluster.wait_until_ready(&victim).await.unwrap();
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
@@ -195,10 +151,7 @@ async fn repeated_kills_of_all_queue_nodes_lose_no_mail() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let (every, rounds) = (Duration::from_secs(5), pick_by_test_size(3, 60));
     let load = MailWorkload {
         pause: Duration::from_millis(20),
@@ -207,7 +160,9 @@ async fn repeated_kills_of_all_queue_nodes_lose_no_mail() {
     let mut client = LoadGenerator::start(&cluster.edges, load);
     let queues = cluster.node_names_with_prefix("queue-");
     for _ in 0..rounds {
+        let acked = client.attempt_log.acked_count();
         tokio::time::sleep(every).await;
+        client.wait_for_acks(acked + 1).await.unwrap();
         for name in &queues {
             cluster.kill(name).unwrap();
         }
@@ -218,14 +173,9 @@ async fn repeated_kills_of_all_queue_nodes_lose_no_mail() {
     for name in &queues {
         cluster.wait_until_ready(name).await.unwrap();
     }
-    let acked = client.attempt_log.acked_count();
     client.stop().await;
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{rounds} times all killed: {tally}");
     tally.assert_ok();
-    assert!(acked > 0, "something got through between two kills");
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use harness::process::api::{ApiConnection, ApiRequest};
 use harness::process::client::SubmissionOutcome;
 use harness::process::cluster::ApiAccess;
@@ -11,10 +11,9 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_queued_once,
     pick_by_test_size,
 };
+use harness::wait::eventually;
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-/// Timeout for all messages to be accepted and the queue to drain.
-const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The edge's memory budget for message content, in bytes.
 const MEMORY_BUDGET_BYTES: u64 = 128 << 20;
 /// Memory that the budget does not count, in bytes: socket buffers, and freed pages that the
@@ -30,20 +29,6 @@ async fn start_with_api(spec: ClusterSpec) -> Result<(Cluster, ApiAccess)> {
         .await?;
     api.wait_until_listening().await?;
     Ok((cluster, api))
-}
-
-/// Starts killed nodes. Under full load, a queue node of a test build may need minutes to recover.
-async fn restart(cluster: &mut Cluster, names: &[String]) -> Result<()> {
-    names.iter().try_for_each(|name| cluster.spawn_node(name))?;
-    let until = Instant::now() + ACCEPT_AND_DRAIN_TIMEOUT;
-    for name in names {
-        while !cluster.is_ready(name).await {
-            cluster.check_all_running()?;
-            ensure!(Instant::now() < until, "{name} does not become ready");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-    Ok(())
 }
 
 /// `SIZE=full` sends 100,000 requests.
@@ -82,10 +67,7 @@ async fn repeated_requests_queue_each_message_once_while_nodes_are_killed() {
     let faults = pick_by_test_size(faults[2..].to_vec(), faults.repeat(2));
     for (number, prefixes) in (1..).zip(&faults) {
         let progress = count * number / (faults.len() as u64 + 1);
-        client
-            .wait_for_acks(progress, ACCEPT_AND_DRAIN_TIMEOUT)
-            .await
-            .unwrap();
+        client.wait_for_acks(progress).await.unwrap();
         let mut victims = Vec::new();
         for prefix in *prefixes {
             match *prefix {
@@ -97,19 +79,13 @@ async fn repeated_requests_queue_each_message_once_while_nodes_are_killed() {
             cluster.kill(name).unwrap();
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        restart(&mut cluster, &victims).await.unwrap();
+        cluster.start_nodes(&victims).await.unwrap();
     }
-    client
-        .wait_for_acks(count, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_for_acks(count).await.unwrap();
     client.stop().await;
     large_client.stop().await;
     let sent_after = begun.elapsed();
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
 
     // Which requests a kill interrupts is chance. So also repeat the oldest ones, whose keys must
     // have outlived every kill and the delivery of their messages.
@@ -122,15 +98,9 @@ async fn repeated_requests_queue_each_message_once_while_nodes_are_killed() {
     };
     let mut repeats = [repeat(small, count.min(5_000)), repeat(large, 2)];
     for repeat in &mut repeats {
-        repeat
-            .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-            .await
-            .unwrap();
+        repeat.wait_until_done().await.unwrap();
     }
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
 
     let clients = [&client, &large_client, &repeats[0], &repeats[1]];
     let queued = check_queued_once(&clients, &sink).unwrap();
@@ -212,12 +182,6 @@ async fn large_requests_at_once_stay_within_the_memory_budget() {
     }
     // A message is acknowledged when it is committed, but counted only when it is applied.
     let admin = cluster.admin_client().unwrap();
-    let until = Instant::now() + Duration::from_secs(30);
-    while cluster.queued_message_count(&admin).await.ok() != Some(sent) {
-        assert!(
-            Instant::now() < until,
-            "the queue does not hold {sent} messages"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let holds_all = async || cluster.queued_message_count(&admin).await.ok() == Some(sent);
+    eventually("the queue holds all messages", holds_all).await;
 }

@@ -9,12 +9,11 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::hang_timeout;
 
 const RECIPIENT_DOMAINS: [&str; 7] = [
     "d0.test", "d1.test", "d2.test", "d3.test", "d4.test", "d5.test", "d6.test",
 ];
-/// Timeout for all messages to be accepted and the queue to drain.
-const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum transactions past the final dot per delivery node: its 20 connections to the one next
 /// hop.
 const IN_DOUBT_TRANSACTIONS_PER_NODE_MAX: usize = 20;
@@ -38,12 +37,9 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = pick_by_test_size(3_000, 20_000);
-    // Kills are triggered by progress, so that mail is always in flight.
+    // The client sends until it is stopped, so mail is in flight at every kill.
     let victims: &[&str] = &[
         "queue",
         "queue",
@@ -57,23 +53,17 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
     let begun = Instant::now();
     let load = MailWorkload {
         pause: pick_by_test_size(Duration::from_millis(30), Duration::from_millis(3)),
-        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
+        ..MailWorkload::new(u64::MAX, &RECIPIENT_DOMAINS)
     };
     let mut client = LoadGenerator::start(&cluster.edges, load);
     let (mut killed, mut gaps) = (Vec::new(), Vec::new());
     for (n, victim) in (1u64..).zip(victims) {
-        client
-            .wait_for_acks(count * n / 10, ACCEPT_AND_DRAIN_TIMEOUT)
-            .await
-            .unwrap();
+        client.wait_for_acks(count * n / 10).await.unwrap();
         let victim = match *victim {
             "queue" => cluster.node_leading_most_shards(&admin).await.unwrap(),
             other => other.to_owned(),
         };
-        assert!(
-            client.attempt_log.acked_count() < count,
-            "there is mail under way"
-        );
+
         cluster.kill(&victim).unwrap();
         let at = Instant::now();
         gaps.push((victim.clone(), at));
@@ -85,15 +75,11 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
         cluster.spawn_node(&victim).unwrap();
         cluster.wait_until_ready(&victim).await.unwrap();
     }
-    client
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    let more = client.attempt_log.acked_count() + 1;
+    client.wait_for_acks(count.max(more)).await.unwrap();
+    client.stop().await;
     let acked = begun.elapsed();
-    let manually_retried = cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    let manually_retried = cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &killed);
     println!("{tally}");
     println!(
@@ -113,7 +99,7 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
         );
     }
     tally.assert_ok();
-    assert_eq!(tally.acked as u64, count);
+    assert!(tally.acked as u64 >= count);
     // Only a killed delivery node's in-flight transactions may need a manual retry. Any more would
     // be mail that waits half an hour without cause.
     assert!(
@@ -135,10 +121,7 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = pick_by_test_size(1_500, 20_000);
     let begun = Instant::now();
     let load = MailWorkload {
@@ -149,10 +132,7 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
     let queues = cluster.node_names_with_prefix("queue-");
     let mut gaps = Vec::new();
     for quarter in 1..=3 {
-        client
-            .wait_for_acks(count * quarter / 4, ACCEPT_AND_DRAIN_TIMEOUT)
-            .await
-            .unwrap();
+        client.wait_for_acks(count * quarter / 4).await.unwrap();
         let at = Instant::now();
         for name in &queues {
             cluster.kill(name).unwrap();
@@ -165,15 +145,9 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
         }
         gaps.push((at, at.elapsed()));
     }
-    client
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_until_done().await.unwrap();
     let acked = begun.elapsed();
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
@@ -203,10 +177,7 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
     std::fs::create_dir(&data).unwrap();
     cluster.spawn_node("queue-2").unwrap();
     let process = cluster.node_process("queue-2").unwrap();
-    let status = process
-        .wait_for_exit(Duration::from_secs(30))
-        .await
-        .unwrap();
+    let status = process.wait_for_exit().await.unwrap();
     let log = process.log_tail();
     assert!(!status.success(), "{status}");
     let last = log.lines().last().unwrap_or_default();
@@ -217,10 +188,7 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
     // The node keeps refusing to start, and the others run without it.
     cluster.spawn_node("queue-2").unwrap();
     let process = cluster.node_process("queue-2").unwrap();
-    let status = process
-        .wait_for_exit(Duration::from_secs(30))
-        .await
-        .unwrap();
+    let status = process.wait_for_exit().await.unwrap();
     assert!(!status.success(), "{status}");
     for name in ["queue-1", "queue-3"] {
         cluster.wait_until_ready(name).await.unwrap();
@@ -235,10 +203,7 @@ async fn rolling_restart_loses_and_duplicates_nothing() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = pick_by_test_size(2_000, 20_000);
     let load = MailWorkload {
         pause: pick_by_test_size(Duration::from_millis(30), Duration::from_millis(3)),
@@ -250,27 +215,15 @@ async fn rolling_restart_loses_and_duplicates_nothing() {
     all.extend(cluster.node_names_with_prefix("delivery-"));
     let mut gaps = Vec::new();
     for (n, name) in (1u64..).zip(&all) {
-        client
-            .wait_for_acks(count * n / 10, ACCEPT_AND_DRAIN_TIMEOUT)
-            .await
-            .unwrap();
+        client.wait_for_acks(count * n / 10).await.unwrap();
         let at = Instant::now();
-        cluster
-            .terminate(name, Duration::from_secs(30))
-            .await
-            .unwrap();
+        cluster.terminate(name).await.unwrap();
         gaps.push((name, at, at.elapsed()));
         cluster.spawn_node(name).unwrap();
         cluster.wait_until_ready(name).await.unwrap();
     }
-    client
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
-    let manually_retried = cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_until_done().await.unwrap();
+    let manually_retried = cluster.wait_until_drained(&admin).await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     for (name, at, left) in gaps {

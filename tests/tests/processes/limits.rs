@@ -1,10 +1,9 @@
 //! Rate limits shared by several nodes: a smart host's daily limit and a network's hourly limit.
 
-use std::time::{Duration, Instant};
-
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
+use harness::wait::poll_until_ok;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::config::wait_for_config_sync;
 
 fn write_daily_limit_config(cluster: &Cluster, port: u16, recipients: u32) {
     let text = format!(
@@ -19,11 +18,8 @@ fn write_daily_limit_config(cluster: &Cluster, port: u16, recipients: u32) {
 /// Waits until the queue holds exactly `messages` messages and, if there are any, lists the daily
 /// recipient limit as their reason for waiting.
 async fn wait_for_queued(cluster: &Cluster, messages: u64) {
-    let (admin, until) = (
-        cluster.admin_client().unwrap(),
-        Instant::now() + WAIT_TIMEOUT,
-    );
-    loop {
+    let admin = cluster.admin_client().unwrap();
+    poll_until_ok(async || {
         let list = cluster
             .run_cli(&["queue", "list", "-o", "json"])
             .await
@@ -31,14 +27,13 @@ async fn wait_for_queued(cluster: &Cluster, messages: u64) {
         let list = String::from_utf8_lossy(&list.stdout);
         let queued = cluster.queued_message_count(&admin).await.ok();
         if queued == Some(messages) && (messages == 0 || list.contains("recipientsPerDay")) {
-            return;
+            return Ok(());
         }
-        assert!(
-            Instant::now() < until,
+        Err(format!(
             "{queued:?} messages wait instead of {messages}: {list}"
-        );
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        ))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,7 +50,7 @@ async fn daily_limit_holds_across_nodes_and_restarts_until_raised() {
     for (first, count, left) in [(0, 6, 0), (6, 8, 4)] {
         for name in cluster.node_names_with_prefix("") {
             if first > 0 {
-                cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
+                cluster.terminate(&name).await.unwrap();
             }
             cluster.spawn_node(&name).unwrap();
         }
@@ -67,7 +62,7 @@ async fn daily_limit_holds_across_nodes_and_restarts_until_raised() {
             ..MailWorkload::new(count, &["a.test", "b.test"])
         };
         LoadGenerator::start(&cluster.edges, load)
-            .wait_until_done(WAIT_TIMEOUT)
+            .wait_until_done()
             .await
             .unwrap();
         wait_for_queued(&cluster, left).await;
@@ -83,19 +78,19 @@ async fn two_edges_share_the_hourly_limit_of_a_network() {
     let spec = ClusterSpec {
         queues: 1,
         deliveries: 0,
+        config_from_queue: true,
         ..ClusterSpec::with_default_nodes(&[])
     };
-    let mut cluster = Cluster::new_unstarted(spec).unwrap();
+    let cluster = Cluster::start(spec).await.unwrap();
     let text = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
                 spec: {domain: shop.test, outbound: {networks: [127.0.0.0/8], limits: {messagesPerHour: 6}}}\n";
     std::fs::write(cluster.resources_dir().join("all.yaml"), text).unwrap();
-    for name in ["queue-1", "edge-1", "edge-2"] {
-        cluster.spawn_node(name).unwrap();
-        cluster.wait_until_ready(name).await.unwrap();
-    }
-    // Wait until each edge knows that there are two edges and takes half of the limit. Edges
-    // refresh that count every five seconds.
-    tokio::time::sleep(Duration::from_secs(8)).await;
+    // The number of connected edges comes with the configuration. Each takes half of the limit.
+    wait_for_config_sync(&cluster, 3).await;
+    let files = cluster.resources_dir();
+    let apply = ["apply", "-f", files.to_str().unwrap()];
+    let applied = cluster.run_cli(&apply).await.unwrap();
+    assert!(applied.status.success(), "{applied:?}");
     for port in &cluster.edges {
         let server = format!("127.0.0.1:{port}");
         let send = [

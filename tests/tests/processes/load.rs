@@ -8,10 +8,9 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::{check_time_limit, eventually, hang_timeout};
 use proto::v1::ItemFilter;
 
-/// Timeout for all messages to be accepted and the queue to drain.
-const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Limit on each process's peak memory, in bytes.
 const PROCESS_PEAK_MEMORY_BYTES_MAX: u64 = 512 << 20;
 
@@ -26,10 +25,7 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
         ClusterSpec::with_default_nodes(&[("small.test", sink.port), ("big.test", sink.port)]);
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let (count, bytes) = pick_by_test_size((1_000, 20 << 20), (10_000, 50 << 20));
     let begun = Instant::now();
     let big = MailWorkload {
@@ -41,17 +37,11 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
     };
     let mut big = LoadGenerator::start(&cluster.edges, big);
     let mut small = LoadGenerator::start(&cluster.edges, MailWorkload::new(count, &["small.test"]));
-    small
-        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    small.wait_until_done().await.unwrap();
     let small_acked = begun.elapsed();
-    big.wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT).await.unwrap();
+    big.wait_until_done().await.unwrap();
     let big_acked = begun.elapsed();
-    cluster
-        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     println!(
         "{count} small acked after {small_acked:.1?}, {:.0} MiB in one after {big_acked:.1?}, all delivered after {:.1?}",
         bytes_to_mib(bytes as u64),
@@ -86,10 +76,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
     ]);
     let cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let count = pick_by_test_size(3_000, 50_000);
     let dead = MailWorkload {
         size_range: (300, 2_000),
@@ -103,25 +90,17 @@ async fn a_dead_destination_does_not_hold_up_another() {
         pause: Duration::from_millis(100),
         ..MailWorkload::new(40, &["live.test"])
     };
-    dead.wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
+    dead.wait_until_done().await.unwrap();
     // The 250 is sent at commit, but messages are counted only once applied.
-    let until = Instant::now() + Duration::from_secs(20);
-    let mut waiting = cluster.queued_message_count(&admin).await.unwrap();
-    while waiting < count && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        waiting = cluster.queued_message_count(&admin).await.unwrap();
-    }
-    assert_eq!(waiting, count, "all of them wait");
+    let holds_all = async || cluster.queued_message_count(&admin).await.unwrap() == count;
+    eventually("all of them wait", holds_all).await;
     let mut live = LoadGenerator::start(&cluster.edges, live);
-    live.wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
-        .await
-        .unwrap();
-    let until = Instant::now() + Duration::from_secs(20);
-    while sink.distinct_message_count() < 40 && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    live.wait_until_done().await.unwrap();
+    // The silent destination ties up its connections for longer than this waits.
+    eventually("the other mail arrives", async || {
+        sink.distinct_message_count() == 40
+    })
+    .await;
     let mut times: Vec<Duration> = live
         .attempt_log
         .attempts()
@@ -135,11 +114,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
         })
         .collect();
     times.sort();
-    println!(
-        "{waiting} messages wait for two dead destinations; mail to another from final dot to final dot: median {:.0?}, worst {:.0?}",
-        times[times.len() / 2],
-        times[times.len() - 1]
-    );
+
     for (name, peak) in cluster.peak_memory_bytes_by_node().unwrap() {
         println!("{name}: VmHWM {:.0} MiB", bytes_to_mib(peak));
         assert!(
@@ -147,10 +122,9 @@ async fn a_dead_destination_does_not_hold_up_another() {
             "{name} had {peak} octets at once"
         );
     }
-    // The target latency is one second per message on an idle machine. The bounds are looser,
-    // because other tests may be running.
-    assert!(times[times.len() / 2] < Duration::from_secs(1), "{times:?}");
-    assert!(times[times.len() - 1] < Duration::from_secs(5), "{times:?}");
+    let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+    check_time_limit("median delivery time", median, Duration::from_secs(1)).unwrap();
+    check_time_limit("worst delivery time", worst, Duration::from_secs(5)).unwrap();
 }
 
 /// Checks that deferred mail is retried when it is due, even though no other activity wakes the
@@ -169,10 +143,7 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let mut client = LoadGenerator::start(
         &cluster.edges,
         MailWorkload {
@@ -180,28 +151,20 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
             ..MailWorkload::new(1, &["d0.test"])
         },
     );
-    client
-        .wait_until_done(Duration::from_secs(30))
-        .await
-        .unwrap();
-    let until = Instant::now() + Duration::from_secs(60);
-    while sink.first_accepted_at(0).is_none() && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    client.wait_until_done().await.unwrap();
+    eventually("the retry", async || sink.first_accepted_at(0).is_some()).await;
     let deferred = sink.deferral_times(0);
     let wait = sink
         .first_accepted_at(0)
         .expect("it is tried again")
         .duration_since(deferred[0]);
-    println!("deferred once, delivered {wait:.1?} later; 30 s ± 10 % is declared");
+
     assert_eq!(deferred.len(), 1);
-    // The policy has ±10% jitter. The upper bound adds slack for a loaded machine.
+    // The declared delay is 30 s, with 10 % of jitter.
     assert!(wait >= Duration::from_secs(27), "too soon: {wait:?}");
-    assert!(wait < Duration::from_secs(40), "too late: {wait:?}");
-    let until = Instant::now() + Duration::from_secs(10);
-    while cluster.queued_message_count(&admin).await.unwrap() > 0 && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    check_time_limit("the retry", wait, Duration::from_secs(40)).unwrap();
+    let is_empty = async || cluster.queued_message_count(&admin).await.unwrap() == 0;
+    eventually("an empty queue", is_empty).await;
     let (left, _) = admin
         .admin_client()
         .list_queue_items(&ItemFilter::default(), 10)

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use harness::process::node::program;
+use harness::wait::hang_timeout;
 
 /// Environment variable that skips tests whose requirements this machine lacks.
 const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
@@ -22,7 +23,11 @@ cargo() {
     case "$*" in *"--bin provider"*) exec provider ;; esac
     while [ "$1" != -- ]; do shift; done; shift; postroad "$@"
 }
-until_it_answers() { for _ in $(seq 300); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.1; done; "$@"; }
+until_it_answers() {
+    local end=$((SECONDS + HANG_TIMEOUT))
+    while ((SECONDS < end)); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.1; done
+    "$@"
+}
 # `up` prints this when all of its roles are ready. The queue answers commands earlier.
 until_up_is_ready() { until_it_answers grep '^postroad accepts' lines; }
 "#;
@@ -82,13 +87,14 @@ fn run_in_sandbox(lines: &str) -> String {
             "--mount-proc",
             "--kill-child",
             "timeout",
-            "120",
+            &(2 * hang_timeout()).as_secs().to_string(),
             "bash",
             "-c",
         ])
         .arg(format!("{SANDBOX_SCRIPT_PRELUDE}{lines}"))
         .current_dir(folder.path())
         .env("PATH", path)
+        .env("HANG_TIMEOUT", hang_timeout().as_secs().to_string())
         .stdin(Stdio::null())
         .stdout(output.try_clone().unwrap())
         .stderr(output)

@@ -8,12 +8,11 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::{hang_timeout, poll_until_ok};
 use proto::v1::{AddNodeRequest, MembersResponse};
 use rpc::QueueClient;
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-/// Timeout for mail to be accepted, the queue to drain, or placement to converge.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of further 250 replies that show that mail is flowing.
 const ACKS_PROVING_PROGRESS: u64 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,17 +33,11 @@ async fn wait_for_members(
     what: &str,
     done: impl Fn(&MembersResponse) -> bool,
 ) -> MembersResponse {
-    let end = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let seen = admin.admin_client().list_members().await;
-        if let Ok(members) = &seen
-            && done(members)
-        {
-            return members.clone();
-        }
-        assert!(Instant::now() < end, "{what}: {seen:#?}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    poll_until_ok(async || match admin.admin_client().list_members().await {
+        Ok(members) if done(&members) => Ok(members),
+        seen => Err(format!("{what}: {seen:#?}")),
+    })
+    .await
 }
 
 fn node_ids(members: &MembersResponse) -> Vec<u64> {
@@ -113,10 +106,7 @@ async fn start_load(count: u64, cluster: &Cluster) -> LoadGenerator {
 async fn start_undelivered_load(cluster: &mut Cluster) -> LoadGenerator {
     cluster.kill("delivery-1").unwrap();
     let client = start_load(u64::MAX, cluster).await;
-    client
-        .wait_for_acks(ACKS_PROVING_PROGRESS, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_for_acks(ACKS_PROVING_PROGRESS).await.unwrap();
     client
 }
 
@@ -124,14 +114,11 @@ async fn start_undelivered_load(cluster: &mut Cluster) -> LoadGenerator {
 async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &mut LoadGenerator) {
     let acked = client.attempt_log.acked_count();
     client
-        .wait_for_acks(acked + ACKS_PROVING_PROGRESS, WAIT_TIMEOUT)
+        .wait_for_acks(acked + ACKS_PROVING_PROGRESS)
         .await
         .unwrap();
     client.stop().await;
-    cluster
-        .wait_until_drained(admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(admin).await.unwrap();
 }
 
 /// Checks that invalid requests are rejected with advice, and that a node can join and leave,
@@ -143,10 +130,7 @@ async fn node_joins_and_leaves_under_load_without_loss() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let mut client = start_load(pick_by_test_size(600, 4_000), &cluster).await;
     let three = [1, 2, 3];
     wait_for_members(&admin, "three nodes, evenly", |m| {
@@ -199,7 +183,7 @@ async fn node_joins_and_leaves_under_load_without_loss() {
     let status = cluster
         .node_process("queue-4")
         .unwrap()
-        .wait_for_exit(Duration::from_secs(30))
+        .wait_for_exit()
         .await
         .unwrap();
     assert!(!status.success());
@@ -220,11 +204,8 @@ async fn node_joins_and_leaves_under_load_without_loss() {
     })
     .await;
     cluster.kill("queue-4").unwrap();
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    client.wait_until_done().await.unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     check_delivery(&client, &[&sink], &[]).assert_ok();
 }
 
@@ -243,10 +224,7 @@ async fn a_wiped_node_is_refused_under_its_old_id() {
     cluster.kill("queue-3").unwrap();
     cluster.restart_with_empty_disk(3).unwrap();
     let process = cluster.node_process("queue-3").unwrap();
-    let status = process
-        .wait_for_exit(Duration::from_secs(30))
-        .await
-        .unwrap();
+    let status = process.wait_for_exit().await.unwrap();
     let log = process.log_tail();
     assert!(!status.success(), "{status}");
     assert!(
@@ -264,10 +242,7 @@ async fn queue_scales_out_and_back_in_under_load() {
         .await
         .unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let mut client = start_undelivered_load(&mut cluster).await;
     let mut now = vec![1, 2, 3];
     for node in 4..=pick_by_test_size(5, 6) {
@@ -333,10 +308,7 @@ async fn raised_replication_factor_survives_node_loss() {
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let mut client = start_undelivered_load(&mut cluster).await;
     let three = [1, 2, 3];
     wait_for_members(&admin, "single copies", |m| {
@@ -354,7 +326,7 @@ async fn raised_replication_factor_survives_node_loss() {
         "{text}"
     );
     // The control group accepts the command once it knows every node's software version.
-    let end = Instant::now() + WAIT_TIMEOUT;
+    let end = Instant::now() + hang_timeout();
     while let Err(refused) = admin.admin_client().set_replication_factor(3).await {
         let text = refused.to_string();
         assert!(text.contains("older release"), "{text}");

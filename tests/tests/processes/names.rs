@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use harness::process::node::{Process, program};
 use harness::process::{FakeNextHop, LoadGenerator, MailWorkload};
+use harness::wait::hang_timeout;
 use hickory_resolver::proto::op::ResponseCode;
 
 use test_support::fake_dns::{FakeNameServer, code, records};
@@ -23,8 +24,6 @@ const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 const NAMESPACE_SETUP_SCRIPT: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
 /// The `resolv.conf` of a pod in the namespace `mail`.
 const POD_RESOLV_CONF: &str = "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 127.0.0.1\noptions ndots:5\n";
-/// Timeout for mail to arrive at the fake next hop.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reruns `test` in new mount and network namespaces.
 fn rerun_in_namespaces(test: &str) {
@@ -131,7 +130,7 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
     let mut load = MailWorkload::new(hosts.len() as u64, &domains);
     load.connections = 1;
     let _client = LoadGenerator::start_with_addresses(vec![edge], load);
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     while sink.distinct_message_count() < hosts.len() {
         relay.check_running().unwrap();
         let came = sink.received_by_message_id();

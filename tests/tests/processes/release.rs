@@ -14,9 +14,9 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     check_queued_once,
 };
+use harness::wait::hang_timeout;
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Messages that each mix of versions must accept before the next node is replaced.
 const MESSAGES_BETWEEN_STEPS: u64 = 100;
 /// The first ID of the messages that are sent by HTTP. It lies above all that are sent by SMTP.
@@ -36,7 +36,7 @@ fn tenant_domains_yaml(port: u16) -> String {
 
 /// Repeats a `run_cli` command until it succeeds and its output contains `words`.
 async fn wait_for_output(cluster: &Cluster, command: &[&str], words: &str) -> Result<()> {
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     loop {
         let output = cluster.run_cli(command).await?;
         if output.status.success() && String::from_utf8_lossy(&output.stdout).contains(words) {
@@ -60,15 +60,12 @@ async fn rolling_restart(
         .map(|role| cluster.node_names_with_prefix(role))
         .concat()
     {
-        cluster.terminate(&name, WAIT_TIMEOUT).await?;
+        cluster.terminate(&name).await?;
         cluster.spawn_node_with_binary(&name, program)?;
         cluster.wait_until_ready(&name).await?;
         wait_for_output(cluster, &["status"], "").await?;
         client
-            .wait_for_acks(
-                client.attempt_log.acked_count() + MESSAGES_BETWEEN_STEPS,
-                WAIT_TIMEOUT,
-            )
+            .wait_for_acks(client.attempt_log.acked_count() + MESSAGES_BETWEEN_STEPS)
             .await?;
         cluster.check_all_running()?;
     }
@@ -105,7 +102,7 @@ async fn send_to_each_edge(api: &ApiAccess) -> Result<Vec<LoadGenerator>> {
     let mut clients = Vec::new();
     for edge in &api.edges {
         let mut client = LoadGenerator::start_with_addresses(vec![*edge], load.clone());
-        client.wait_until_done(WAIT_TIMEOUT).await?;
+        client.wait_until_done().await?;
         clients.push(client);
     }
     Ok(clients)
@@ -161,7 +158,7 @@ async fn upgrade_and_roll_back_under_load(commit: &str, version: u32) {
         ..MailWorkload::new(200_000, &RECIPIENT_DOMAINS)
     };
     let mut client = LoadGenerator::start_with_addresses(edges, load);
-    client.wait_for_acks(1, WAIT_TIMEOUT).await.unwrap();
+    client.wait_for_acks(1).await.unwrap();
     let mut attempts = client.attempt_log.attempts().into_values().flatten();
     let id = attempts.find_map(|attempt| attempt.queued_as).unwrap();
     // First-release nodes keep no event history, so check the delivery with `queue show`.
@@ -196,19 +193,13 @@ async fn upgrade_and_roll_back_under_load(commit: &str, version: u32) {
         .unwrap();
     let http_clients = send_to_each_edge(&api).await.unwrap();
     client
-        .wait_for_acks(
-            client.attempt_log.acked_count() + 10 * MESSAGES_BETWEEN_STEPS,
-            WAIT_TIMEOUT,
-        )
+        .wait_for_acks(client.attempt_log.acked_count() + 10 * MESSAGES_BETWEEN_STEPS)
         .await
         .unwrap();
 
     client.stop().await;
     let admin = cluster.admin_client().unwrap();
-    cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
     wait_for_output(&cluster, &["status"], "").await.unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
     let silence = client.attempt_log.longest_ack_gap(begun, Instant::now());

@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use harness::process::Cluster;
 use harness::process::bouncing::{self, MIN_RECIPIENTS, SENDER_DOMAIN};
+use harness::wait::hang_timeout;
 use serde_json::Value;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until `postroad reputation list` shows that many bounces, and returns the domain's row.
 async fn wait_for_bounces(cluster: &Cluster, count: u64) -> Result<Value> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let deadline = Instant::now() + hang_timeout();
     loop {
         let output = cluster
             .run_cli(&["reputation", "list", "-o", "json"])
@@ -33,7 +32,7 @@ async fn a_new_leader_continues_the_counts_and_holds_the_domain() -> Result<()> 
     bouncing::send(&cluster, 0, half).await?;
     assert_eq!(wait_for_bounces(&cluster, half).await?["hold"], Value::Null);
 
-    admin.wait_for_topology(WAIT_TIMEOUT).await?;
+    admin.wait_for_topology(hang_timeout()).await?;
     let mut names = cluster.node_names_with_prefix("queue").into_iter();
     let leader = names.find(|name| cluster.shards_led_by(&admin, name).contains(&0));
     cluster.kill(&leader.context("shard 0 has no leader")?)?;

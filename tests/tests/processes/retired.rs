@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, FinalDotVerdict};
+use harness::wait::eventually;
 use rcgen::{KeyPair, PKCS_ED25519};
 
 use crate::config::{
     describe_output, inbound_domain_yaml, relay_domain_yaml, sample_message, send_message,
-    wait_for_message, write_resources_file,
+    wait_for_config_sync, wait_for_message, write_resources_file,
 };
 
 /// Checks that queued mail keeps its route and DKIM key after its domain is pruned. Without the
@@ -58,13 +59,12 @@ async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
         );
         describe_output(&output)
     };
+    wait_for_config_sync(&cluster, 3).await;
     postroad(&["apply", "-f", dir, "--seal", seal]).await;
     let text = sample_message(1, "a@from.test");
     let reply = send_message(edge, "a@from.test", "x@shop.test", &text).await;
     assert!(reply.starts_with("250"), "{reply}");
-    while sink.deferral_times(1).is_empty() {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    eventually("a deferral", async || !sink.deferral_times(1).is_empty()).await;
 
     write_resources_file(&files, &other);
     let prune = ["apply", "-f", dir, "--prune", "complete"];
@@ -84,14 +84,9 @@ async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
     postroad(&["queue", "retry", "--recipient", "x@shop.test", "--yes"]).await;
     let copy = wait_for_message(&sink, 1).await;
     assert!(copy.starts_with("DKIM-Signature:"), "{copy}");
-    while cluster
-        .queued_message_count(&cluster.admin_client().unwrap())
-        .await
-        .unwrap()
-        > 0
-    {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    let admin = cluster.admin_client().unwrap();
+    let is_empty = async || cluster.queued_message_count(&admin).await.unwrap() == 0;
+    eventually("an empty queue", is_empty).await;
     postroad(&prune).await;
     let listed = postroad(&["get"]).await;
     assert!(

@@ -13,12 +13,10 @@ use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
 };
+use harness::wait::hang_timeout;
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::QueueClient;
 
-/// Timeout for each wait in the snapshot test, such as for mail to be accepted or a replica to
-/// catch up.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between polls of the lagging node's replication progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID of the messages that stay queued throughout.
@@ -62,7 +60,7 @@ async fn wait_for_node_3(admin: &QueueClient, what: &str, holds: impl Fn(&str, u
             return;
         }
         assert!(
-            begun.elapsed() < WAIT_TIMEOUT,
+            begun.elapsed() < hang_timeout(),
             "waits until {what}: {seen:?}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -129,23 +127,17 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin_client().unwrap();
-    admin
-        .wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let waiting = MailWorkload {
         first_id: FIRST_DEFERRED_ID,
         size_range: (5_000, 60_000),
         ..MailWorkload::new(pick_by_test_size(300, 10_000), &["parked.test"])
     };
     let mut waiting = LoadGenerator::start(&cluster.edges, waiting);
-    waiting.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    waiting.wait_until_done().await.unwrap();
 
     // Stop node 3 while more mail passes than the log retains for it.
-    cluster
-        .terminate("queue-3", Duration::from_secs(20))
-        .await
-        .unwrap();
+    cluster.terminate("queue-3").await.unwrap();
     let mut domains =
         vec!["live.test"; pick_by_test_size(DEFERRED_ONE_IN_SMALL, DEFERRED_ONE_IN) - 1];
     domains.push("slow.test");
@@ -156,10 +148,7 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     let mut client = LoadGenerator::start(&cluster.edges, load);
     let away = Instant::now();
     client
-        .wait_for_acks(
-            pick_by_test_size(800, 80_000),
-            pick_by_test_size(WAIT_TIMEOUT, 10 * WAIT_TIMEOUT),
-        )
+        .wait_for_acks(pick_by_test_size(800, 80_000))
         .await
         .unwrap();
     wait_for_node_3(&admin, "its entries are gone", |state, _| {
@@ -232,7 +221,7 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
         let dead = Instant::now();
         cluster.kill(name).unwrap();
         client
-            .wait_for_acks(client.attempt_log.acked_count() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked_count() + 200)
             .await
             .unwrap();
         println!("200 more {:.1?} after {name} died", dead.elapsed());
@@ -240,7 +229,7 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
         cluster.wait_until_ready(name).await.unwrap();
         wait_for_node_3(&admin, "every shard has a leader", |_, _| true).await;
         client
-            .wait_for_acks(client.attempt_log.acked_count() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked_count() + 200)
             .await
             .unwrap();
     }
@@ -254,7 +243,7 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     };
     let begun = Instant::now();
     while cluster.queued_message_count(&admin).await.unwrap_or(1) > 0 {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "the queue is not empty");
+        assert!(begun.elapsed() < hang_timeout(), "the queue is not empty");
         if let Ok((items, _)) = admin.admin_client().list_queue_items(&filter, 1_000).await {
             let items = items.into_iter().filter_map(|i| i.item).collect();
             let retry = AdminAction::Retry;

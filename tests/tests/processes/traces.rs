@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use collector::FakeCollector;
 use harness::child::{Process, run};
@@ -17,9 +17,9 @@ use harness::process::client::SmtpClientConnection;
 use harness::process::cluster::ApiAccess;
 use harness::process::node::program;
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, FinalDotVerdict};
+use harness::wait::eventually;
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const RECIPIENT: &str = "private-name@d0.test";
 const SENDER_SPAN_ID: &str = "00f067aa0ba902b7";
 /// The message that the next hop defers.
@@ -108,14 +108,6 @@ async fn send(client: &mut SmtpClientConnection, number: u64, flags: &str) -> St
     sent.await.unwrap().unwrap()
 }
 
-async fn wait_until(what: &str, is_done: impl AsyncFn() -> bool) {
-    let until = Instant::now() + TIMEOUT;
-    while !is_done().await {
-        assert!(Instant::now() < until, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
@@ -186,7 +178,7 @@ async fn check_traces(relay: &TracedRelay, requests: impl Fn() -> Vec<Value>) {
     let inbound = send(&mut stranger, 4, "01").await;
     let deferred = send(&mut submitter, DEFERRED, "01").await;
 
-    wait_until("four complete traces", async || {
+    eventually("four complete traces", async || {
         let all = traces(&requests());
         let complete = all.values().filter(|trace| trace.len() == SPANS.len());
         complete.count() >= 4 && relay.next_hop.distinct_message_count() == 4
@@ -235,9 +227,9 @@ async fn one_trace_follows_a_message_and_a_stalled_collector_stops_no_mail() {
         send(&mut submitter, number, "01").await;
     }
     let arrived = async || relay.next_hop.distinct_message_count() == 44;
-    wait_until("all mail", arrived).await;
+    eventually("all mail", arrived).await;
     for node in relay.cluster.node_names_with_prefix("") {
-        wait_until("dropped spans", async || {
+        eventually("dropped spans", async || {
             let metrics = relay.cluster.scrape_metrics(&node).await.unwrap();
             let series = "postroad_otel_spans_total{outcome=\"dropped\"} ";
             let dropped = metrics.lines().find_map(|line| line.strip_prefix(series));
@@ -246,7 +238,7 @@ async fn one_trace_follows_a_message_and_a_stalled_collector_stops_no_mail() {
         .await;
     }
     drop(submitter);
-    relay.cluster.terminate("edge-1", TIMEOUT).await.unwrap();
+    relay.cluster.terminate("edge-1").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -266,7 +258,7 @@ async fn the_collectors_own_receiver_gets_the_traces() {
     command.stdout(File::create(&output).unwrap());
     let _receiver = Process::start("the OTLP receiver", &mut command).unwrap();
     let listens = async || tokio::net::TcpStream::connect(address).await.is_ok();
-    wait_until("the receiver", listens).await;
+    eventually("the receiver", listens).await;
 
     let relay = TracedRelay::start(address, &[("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip")]).await;
     check_traces(&relay, || {

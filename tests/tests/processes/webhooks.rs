@@ -16,16 +16,14 @@ use events::EventFilter;
 use free_port::free_port;
 use harness::clients::fetch_client_libraries;
 use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
+use harness::wait::{eventually, hang_timeout};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use receiver::{
     ReceivedWebhookRequests, WebhookRequest, generate_tls_certificate, start_webhook_receiver,
 };
-use relay::{
-    RECIPIENT_DOMAIN, WAIT_TIMEOUT, WebhookTestRelay, read_webhooks_doc, wait_until,
-    webhooks_doc_code_block,
-};
+use relay::{RECIPIENT_DOMAIN, WebhookTestRelay, read_webhooks_doc, webhooks_doc_code_block};
 
 /// Checks a webhook request's signature with the manual's Python and Node.js code. Both libraries
 /// must accept it if `valid` is true, and reject it otherwise.
@@ -86,7 +84,7 @@ async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
     let error = relay.run_cli(test).await.unwrap_err();
     assert!(error.contains("access.sinkNetworks"), "{error}");
     relay.allow_webhooks_to_loopback();
-    wait_until("a TLS error", async || {
+    eventually("a TLS error", async || {
         relay.run_cli(test).await.unwrap_err().contains("ca.crt")
     })
     .await;
@@ -95,12 +93,12 @@ async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
     let next = format!("whsec_{}", "next".repeat(8));
     fs::write(relay.secret_file_path("next"), &next).unwrap();
     fs::write(relay.secret_file_path("ca.crt"), pem).unwrap();
-    wait_until("a test event", async || relay.run_cli(test).await.is_ok()).await;
+    eventually("a test event", async || relay.run_cli(test).await.is_ok()).await;
     let current = fs::read_to_string(relay.secret_file_path("current")).unwrap();
     assert_signature_validity(&current, &inbox.take_requests()[0], true);
 
     relay.send_and_await_delivery(3).await;
-    wait_until("the events", async || inbox.unique_events().len() == 6).await;
+    eventually("the events", async || inbox.unique_events().len() == 6).await;
     for event in inbox.unique_events() {
         assert_all_fields_documented(&event, &read_webhooks_doc());
     }
@@ -122,7 +120,7 @@ async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
         relay.cluster.admin_client().unwrap(),
         harness::queue::unix_time_ms(),
     );
-    wait_until("the suppression", async || {
+    eventually("the suppression", async || {
         let applied = suppression::apply_unsubscribe(&queue, &link, now_ms).await;
         applied.is_ok()
     })
@@ -131,7 +129,7 @@ async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
         let mut events = inbox.unique_events().into_iter();
         events.find(|event| event["kind"] == "unsubscribed")
     };
-    wait_until("the unsubscribe", async || unsubscribed().is_some()).await;
+    eventually("the unsubscribe", async || unsubscribed().is_some()).await;
     let event = unsubscribed().unwrap();
     assert_all_fields_documented(&event, &read_webhooks_doc());
     assert_eq!(
@@ -174,11 +172,14 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
 
     relay.send_and_await_delivery(1).await;
     relay.send_and_await_delivery(20).await;
-    wait_until("all but the refused event", async || {
+    eventually("all but the refused event", async || {
         inbox.unique_events().len() >= 20
     })
     .await;
-    assert_eq!(relay.webhook_status().await["dead_letters"], 1);
+    eventually("the dead letter", async || {
+        relay.webhook_status().await["dead_letters"] == 1
+    })
+    .await;
     let shown = relay.run_cli(letters).await.unwrap();
     assert!(
         shown.contains("r2@") && shown.contains("returned 422"),
@@ -205,7 +206,7 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
     inbox.take_requests();
     repaired.store(false, Ordering::SeqCst);
     relay.run_cli(replay).await.unwrap();
-    wait_until("the replay", async || inbox.unique_events().len() == 22).await;
+    eventually("the replay", async || inbox.unique_events().len() == 22).await;
     let shown = relay.run_cli(list).await.unwrap();
     assert!(
         shown.contains("default/orders") && shown.contains("other/theirs"),
@@ -216,7 +217,7 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
         fs::remove_file(relay.cluster.resources_dir().join(file)).unwrap();
     }
     let records = relay.cluster.admin_client().unwrap().records_client();
-    wait_until(
+    eventually(
         "two cursors and a dead letter that expire, and no lease",
         async || {
             let left = records
@@ -252,7 +253,7 @@ fn group_events_by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
 async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     let mut relay = WebhookTestRelay::start(3, 2, 4).await;
     let admin = relay.cluster.admin_client().unwrap();
-    admin.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
+    admin.wait_for_topology(hang_timeout()).await.unwrap();
     let (port, inbox) = (free_port().unwrap(), ReceivedWebhookRequests::default());
     relay.allow_webhooks_to_loopback();
     relay
@@ -265,7 +266,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     };
     let mut client = LoadGenerator::start(&relay.cluster.edges, load);
     sleep(Duration::from_secs(pick_by_test_size(3, 600))).await;
-    wait_until("the state failing", async || {
+    eventually("the state failing", async || {
         relay.webhook_status().await["state"] == "failing"
     })
     .await;
@@ -280,7 +281,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
             _ => kept.accept(request),
         }
     });
-    wait_until("the first events", async || {
+    eventually("the first events", async || {
         !inbox.unique_events().is_empty()
     })
     .await;
@@ -294,7 +295,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         relay.cluster.kill(victim).unwrap();
     }
     client
-        .wait_for_acks(client.attempt_log.acked_count() + 100, WAIT_TIMEOUT)
+        .wait_for_acks(client.attempt_log.acked_count() + 100)
         .await
         .unwrap();
     // Restart both nodes. The new delivery process cannot take over the webhook until the dead
@@ -303,11 +304,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         relay.cluster.spawn_node(victim).unwrap();
     }
     client.stop().await;
-    relay
-        .cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    relay.cluster.wait_until_drained(&admin).await.unwrap();
 
     let mut expected = Vec::new();
     let history = admin.history();
@@ -326,7 +323,7 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         }
     }
     let count = expected.len();
-    wait_until("every event", async || inbox.unique_events().len() >= count).await;
+    eventually("every event", async || inbox.unique_events().len() >= count).await;
     println!(
         "{count} events arrived within {:.0?} of the receiver's return",
         back.elapsed()

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
+use harness::wait::hang_timeout;
 use proto::v1;
 use rpc::client::{AppendResult, QueueClient, SummaryCompleteness};
 
@@ -49,9 +50,7 @@ async fn appended_mail_is_leased_once_and_removed_when_delivered() {
         .await
         .unwrap();
     let edge = queue.client_for_role("edge").unwrap();
-    edge.wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     append_messages(&edge, 500).await;
     let admin = queue.client_for_role("admin").unwrap();
     assert_eq!(queued_count(&admin).await, 500);
@@ -75,9 +74,7 @@ async fn three_replicas_take_mail_and_keep_it_over_a_restart_of_all() {
     .await
     .unwrap();
     let edge = queue.client_for_role("edge").unwrap();
-    edge.wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     append_messages(&edge, 500).await;
     for node in 1..=3 {
         queue.stop_node(node).await.unwrap().unwrap();
@@ -138,9 +135,7 @@ async fn list_and_summary_page_through_a_long_queue() {
         .await
         .unwrap();
     let edge = queue.client_for_role("edge").unwrap();
-    edge.wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     for n in 0..MESSAGE_COUNT {
         let body = sample_body(n);
         let id = edge.new_message_id(harness::queue::unix_time_ms(), rand::random());

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message, report_settings};
+use harness::wait::hang_timeout;
 use queue::retry::RetryPolicy;
 use tokio::sync::watch;
 
@@ -22,9 +23,7 @@ async fn starting_node_waits_for_configured_retry_policy() {
         .await
         .unwrap();
     let edge = queue.client_for_role("edge").unwrap();
-    edge.wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let lifetime_ms = 2 * RetryPolicy::default().lifetime_ms;

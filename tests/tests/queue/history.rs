@@ -4,14 +4,16 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use events::{Event, EventFilter, EventId, EventKind, ReportDimension, ReportQuery};
 use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{
     InProcessQueueCluster, QueueClusterOptions, sample_append_message, unix_time_ms,
+    wait_until_flushed,
 };
+use harness::wait::{eventually, hang_timeout};
 use proto::v1::append_request::What;
 use proto::{Ulid, v1};
 use queue_node::HistoryRetentionSettings;
@@ -22,7 +24,6 @@ use rpc::{NodeTls, QueueClient, Role, pki};
 use tokio::sync::watch;
 
 const SHARD_COUNT: u32 = 2;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn write_config_and_start_nodes(dir: &Path, replicas: u64) -> InProcessQueueCluster {
     let options = QueueClusterOptions {
@@ -33,14 +34,6 @@ async fn write_config_and_start_nodes(dir: &Path, replicas: u64) -> InProcessQue
     InProcessQueueCluster::start(dir, options).await.unwrap()
 }
 
-async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 async fn append_tenant_message(
     queue: &InProcessQueueCluster,
     shard: u32,
@@ -48,7 +41,7 @@ async fn append_tenant_message(
     to: &str,
 ) -> Ulid {
     let edge = queue.client_for_role("edge").unwrap();
-    edge.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     let id = Ulid::from_parts(
         unix_time_ms(),
         (u128::from(rand::random::<u64>()) << 8) | u128::from(shard),
@@ -79,7 +72,7 @@ async fn deliver_ten_messages(queue: &InProcessQueueCluster) -> Vec<Event> {
     lease_and_settle_all_items(&client, SHARD_COUNT, 10)
         .await
         .unwrap();
-    wait_until("all deliveries are recorded", async || {
+    eventually("all deliveries are recorded", async || {
         find_all_events(&client)
             .await
             .iter()
@@ -99,7 +92,7 @@ async fn wait_for_node_events(dir: &Path, address: &str, expected: &[Event]) {
             .unwrap()
             .connect_with_connector_lazy(QueueTlsConnector::new(tls)),
     );
-    wait_until(&format!("{address} has all events"), async || {
+    eventually(&format!("{address} has all events"), async || {
         let request = v1::FindEventsRequest {
             shards: (0..SHARD_COUNT).collect(),
             filter: None,
@@ -203,7 +196,7 @@ async fn only_lost_history_is_reported_as_a_gap() {
     assert_eq!(find_all_events(&admin).await, events);
 
     restart_with_data_change(&mut queue, 1, delete_history_dir).await;
-    wait_until("the gap shows", async || {
+    eventually("the gap shows", async || {
         has_gap(find_all_events(&admin).await)
     })
     .await;
@@ -219,7 +212,7 @@ async fn only_lost_history_is_reported_as_a_gap() {
     restart_with_data_change(&mut queue, 1, as_an_older_version).await;
     restart_with_data_change(&mut queue, 1, |_| {}).await;
     let id = append_tenant_message(&queue, 0, "default", "r@a.test").await;
-    wait_until("new mail is recorded", async || {
+    eventually("new mail is recorded", async || {
         find_all_events(&admin)
             .await
             .iter()
@@ -238,17 +231,17 @@ async fn replace_all_nodes(count: u64) {
     let mut queue = write_config_and_start_nodes(dir.path(), count).await;
     let events = deliver_ten_messages(&queue).await;
     // After the next flush the log is truncated, so new replicas come by snapshot.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    wait_until_flushed(&queue.client_for_role("admin").unwrap()).await;
     for node in count + 1..=2 * count {
         queue.add_node(node).await.unwrap();
     }
     let admin = queue.client_for_role("admin").unwrap().admin_client();
     for node in 1..=count {
-        wait_until("the node may leave", async || {
+        eventually("the node may leave", async || {
             admin.remove_node(node).await.is_ok()
         })
         .await;
-        wait_until("the node has left", async || {
+        eventually("the node has left", async || {
             admin
                 .list_members()
                 .await
@@ -298,7 +291,7 @@ async fn a_tenant_sees_only_its_own_mail() {
         )
     };
     let (page, (foreign, own)) =
-        tokio::join!(history.read_events(end, &any, 10, WAIT_TIMEOUT), sending);
+        tokio::join!(history.read_events(end, &any, 10, hang_timeout()), sending);
     let ids = |events: Vec<Event>| events.iter().map(|event| event.message).collect::<Vec<_>>();
     assert_eq!(ids(page.unwrap().events), [own], "the read waited for it");
     assert_eq!(ids(find_all_events(&shop).await), [own]);
@@ -372,12 +365,12 @@ async fn the_history_follows_its_settings() {
     assert!(refused.to_string().contains("events.days"), "{refused}");
 
     settings.send_replace(keep(7));
-    wait_until("it is on", async || {
+    eventually("it is on", async || {
         admin.history().find_events(&any, 1).await.is_ok()
     })
     .await;
     let id = append_tenant_message(&queue, 0, "default", "r@a.test").await;
-    wait_until(
+    eventually(
         "only the new message shows",
         async || matches!(&find_all_events(&admin).await[..], [event] if event.message == id),
     )

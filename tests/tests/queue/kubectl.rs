@@ -9,13 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use gateway::{AccessReviewer, QueueLocator, RbacVerb, RelayTarget, Status, User};
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message, free_address};
+use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::GatewayConnection;
 use rpc::pki::CertificateAndKey;
 use rpc::{AppendResult, CallError, QueueClient};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct FakeKubernetes {
     /// The verbs that alice is allowed on the relay `mail/postroad`.
@@ -91,7 +90,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     };
     let mut queue = InProcessQueueCluster::start(dir.path(), options).await?;
     let edge = queue.client_for_role("edge")?;
-    edge.wait_for_topology(WAIT_TIMEOUT).await?;
+    edge.wait_for_topology(hang_timeout()).await?;
     let (id, outcome) = append_message(
         &edge,
         "bob@example.net",
@@ -210,7 +209,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, ended).await?;
+    tokio::time::timeout(hang_timeout(), ended).await?;
     assert_forbidden(admin.list_members().await, "cannot get");
     for node in 1..=3 {
         queue.stop_node(node).await??;

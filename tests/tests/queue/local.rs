@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
+use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 use proto::v1;
 use rpc::Role;
@@ -16,8 +17,6 @@ use rpc::client::{
     RpcMessageStream,
 };
 use tokio::time::timeout;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Forwards calls to the node and records which were made.
 struct StreamRecordingNode {
@@ -64,7 +63,7 @@ impl InProcessQueueNode for StreamRecordingNode {
 }
 
 async fn append_sample_message(edge: &QueueClient) -> proto::Ulid {
-    edge.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     let body = Bytes::from_static(b"Subject: local\r\n\r\ntext\r\n");
     let (id, result) = append_message(edge, "someone@example.test", &body).await;
     assert_eq!(result, AppendResult::Created);
@@ -86,7 +85,7 @@ async fn mail_uses_in_process_streams() {
     let _registered = nodes.register(address, watched.clone());
     let id = append_sample_message(&queue.in_process_client("edge", &nodes).unwrap()).await;
     let delivery = queue.in_process_client("delivery", &nodes).unwrap();
-    delivery.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
+    delivery.wait_for_topology(hang_timeout()).await.unwrap();
     let shard = delivery.current_topology().shard_of_message(id);
     // A message is acknowledged when it is committed, but found only when it is applied.
     let fetch = async {
@@ -97,7 +96,7 @@ async fn mail_uses_in_process_streams() {
             }
         }
     };
-    assert_eq!(timeout(WAIT_TIMEOUT, fetch).await.unwrap(), "local");
+    assert_eq!(timeout(hang_timeout(), fetch).await.unwrap(), "local");
     lease_and_settle_all_items(&delivery, 4, 1).await.unwrap();
     let mut opened = watched.opened.lock().clone();
     opened.dedup();
@@ -152,7 +151,7 @@ async fn streams_end_with_their_node_and_clients_find_it_again() {
     queue.stop_node(1).await.unwrap().unwrap();
     assert!(queue.local.get(&address).is_none());
     assert!(
-        timeout(WAIT_TIMEOUT, answers.next())
+        timeout(hang_timeout(), answers.next())
             .await
             .unwrap()
             .is_none()

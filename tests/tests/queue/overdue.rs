@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
+use harness::wait::hang_timeout;
 use queue::retry::RetryPolicy;
 use tokio::sync::watch;
 
@@ -30,9 +31,7 @@ async fn mail_that_expired_while_the_queue_was_off_is_delivered() {
         .await
         .unwrap();
     let edge = queue.client_for_role("edge").unwrap();
-    edge.wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     let body = Bytes::from_static(b"Subject: overdue\r\n\r\n");
     for _ in 0..20 {
         append_message(&edge, "r@off.test", &body).await;

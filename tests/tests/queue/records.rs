@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, unix_time_ms};
+use harness::wait::hang_timeout;
 use proto::v1::{RecordWrite, UpgradeAction};
 use rpc::client::{RecordKeyWatch, RecordWriteOutcome, RecordsClient};
 use rpc::{CallError, Role, pki};
 use tokio::time::timeout;
 
 const KEY_PREFIX: &str = "suppression/shop/";
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn numbered_key(number: u32) -> Bytes {
     format!("{KEY_PREFIX}{number:04}").into()
@@ -41,7 +41,7 @@ async fn watch_until_keys_match(
     loop {
         let mut watch = records.watch_keys(0, KEY_PREFIX.into()).await.unwrap();
         let mut keys = BTreeSet::new();
-        while let Ok(changes) = timeout(WAIT_TIMEOUT, watch.next()).await.unwrap() {
+        while let Ok(changes) = timeout(hang_timeout(), watch.next()).await.unwrap() {
             assert!(changes.added.into_iter().all(|key| keys.insert(key)));
             assert!(changes.removed.iter().all(|key| keys.remove(key)));
             if changes.synced && keys == *wanted {
@@ -103,7 +103,12 @@ async fn records_are_listed_watched_and_outlive_their_leader() {
     let leads = |address: &String| view.shard_leader_address(0) == Some(address.as_str());
     let leader = queue.endpoints().iter().position(leads).unwrap() as u64 + 1;
     queue.stop_node(leader).await.unwrap().unwrap();
-    assert!(timeout(WAIT_TIMEOUT, watch.next()).await.unwrap().is_err());
+    assert!(
+        timeout(hang_timeout(), watch.next())
+            .await
+            .unwrap()
+            .is_err()
+    );
     watch_until_keys_match(&records, &wanted).await;
 
     let found = records
@@ -243,6 +248,6 @@ async fn records_are_rejected_until_version_5_is_active() {
             topology.changed().await.unwrap();
         }
     };
-    timeout(WAIT_TIMEOUT, available).await.unwrap();
+    timeout(hang_timeout(), available).await.unwrap();
     write_records(&records, vec![put_request(numbered_key(1))]).await;
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use gateway::{AccessReviewer, RbacVerb, RelayTarget, Status, User};
 use harness::process::node::program;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
+use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,7 +22,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::kubectl::FakeKubernetes;
 
-const CONSOLE_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const RECIPIENT: &str = "bob@example.net";
 
 /// A fake kubectl. Its port-forward announces the port from the file `port`, and exits when that
@@ -103,7 +103,7 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     let mut queue =
         InProcessQueueCluster::start(dir.path(), QueueClusterOptions::default()).await?;
     let edge = queue.client_for_role("edge")?;
-    edge.wait_for_topology(CONSOLE_WAIT_TIMEOUT).await?;
+    edge.wait_for_topology(hang_timeout()).await?;
     let _ = append_message(&edge, RECIPIENT, &Bytes::from_static(b"Subject: a\r\n\r\n")).await;
     let valid = Arc::new(SingleTokenReviewer(Mutex::new("first")));
     let config = gateway::Config {
@@ -130,7 +130,7 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
         .kill_on_drop(true)
         .spawn()?;
     let mut output = BufReader::new(plugin.stdout.take().context("no output")?).lines();
-    let line = timeout(CONSOLE_WAIT_TIMEOUT, output.next_line()).await??;
+    let line = timeout(hang_timeout(), output.next_line()).await??;
     let link = line
         .as_deref()
         .and_then(|line| line.strip_prefix("Console: http://"));
@@ -144,14 +144,14 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     let (cookie, _) = cookie
         .and_then(|text| text.split_once(';'))
         .context("no cookie")?;
-    timeout(CONSOLE_WAIT_TIMEOUT, wait_for_mail(address, cookie)).await??;
+    timeout(hang_timeout(), wait_for_mail(address, cookie)).await??;
 
     fs::write(path("token"), "second")?;
     *valid.0.lock() = "second";
     fs::write(path("port"), second_port.to_string())?;
     first_forward.abort();
     let _ = first_forward.await;
-    let recovered = timeout(CONSOLE_WAIT_TIMEOUT, wait_for_mail(address, cookie)).await;
+    let recovered = timeout(hang_timeout(), wait_for_mail(address, cookie)).await;
     recovered.context("the console did not recover")??;
     Ok(queue.stop_node(1).await??)
 }

@@ -9,15 +9,12 @@ use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{
     InProcessQueueCluster, QueueClusterOptions, append_message, sample_append_message, unix_time_ms,
 };
+use harness::wait::hang_timeout;
 use proto::v1::append_request::What;
 use rpc::client::{AppendResult, QueueClient};
 
 /// Log segment size in bytes. Small, so that a test fills many segments.
 const SEGMENT_BYTES: u64 = 2 << 20;
-
-/// Timeout for space to be reclaimed after delivery: a state flush, plus a reopen if the node had
-/// to close.
-const DISK_SPACE_RECLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn body_of_size(size: usize) -> Bytes {
     Bytes::from(format!("Subject: room\r\n\r\n{}\r\n", "x".repeat(size)))
@@ -83,9 +80,7 @@ async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
         .unwrap();
     let edge = queue.client_for_role("edge").unwrap();
     let delivery = queue.client_for_role("delivery").unwrap();
-    edge.wait_for_topology(Duration::from_secs(10))
-        .await
-        .unwrap();
+    edge.wait_for_topology(hang_timeout()).await.unwrap();
     for round in 0..rounds {
         let taken = append_until_full(&edge, concurrency).await;
         assert!(taken > 0, "round {round}: nothing was taken");
@@ -99,7 +94,7 @@ async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
                 .1,
         ) {
             assert!(
-                since.elapsed() < DISK_SPACE_RECLAIM_TIMEOUT,
+                since.elapsed() < hang_timeout(),
                 "round {round}: still full, with {} segments",
                 log_segment_count(&queue.data_dir(1))
             );
@@ -134,9 +129,7 @@ async fn idle_shards_do_not_pin_segments_of_busy_shard() {
             .unwrap();
         let edge = queue.client_for_role("edge").unwrap();
         let delivery = queue.client_for_role("delivery").unwrap();
-        edge.wait_for_topology(Duration::from_secs(10))
-            .await
-            .unwrap();
+        edge.wait_for_topology(hang_timeout()).await.unwrap();
         for _ in 0..15 {
             for _ in 0..10 {
                 let id = loop {
@@ -161,7 +154,7 @@ async fn idle_shards_do_not_pin_segments_of_busy_shard() {
         for node in 1..=replicas {
             while log_segment_count(&queue.data_dir(node)) > 3 {
                 assert!(
-                    since.elapsed() < DISK_SPACE_RECLAIM_TIMEOUT,
+                    since.elapsed() < hang_timeout(),
                     "{replicas} replicas: node {node} keeps {} segments",
                     log_segment_count(&queue.data_dir(node))
                 );

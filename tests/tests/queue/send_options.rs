@@ -10,6 +10,7 @@ use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{
     InProcessQueueCluster, QueueClusterOptions, sample_append_message, unix_time_ms,
 };
+use harness::wait::hang_timeout;
 use proto::Ulid;
 use proto::v1::{self, AdminAction, ItemFilter, append_request::What};
 use rpc::client::message_id_for_key;
@@ -17,7 +18,7 @@ use rpc::{AppendResult, QueueClient, Role, pki};
 
 async fn edge_client(queue: &InProcessQueueCluster) -> Result<QueueClient> {
     let edge = queue.client_for_role("edge")?;
-    edge.wait_for_topology(Duration::from_secs(30)).await?;
+    edge.wait_for_topology(hang_timeout()).await?;
     Ok(edge)
 }
 

@@ -11,6 +11,7 @@ use events::{EventFilter, EventKind, ReportQuery};
 use harness::queue::{
     InProcessQueueCluster, QueueClusterOptions, sample_append_message, unix_time_ms,
 };
+use harness::wait::hang_timeout;
 use proto::Ulid;
 use proto::v1::{self, AdminAction, ItemFilter, append_request::What};
 use queue::view::LIST_SCAN_ROWS_MAX;
@@ -20,8 +21,6 @@ use rpc::tls::{QueueTlsConnector, grpc_endpoint};
 use rpc::{AppendResult, CallError, NodeTls, QueueClient, Role, pki};
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The RPCs that tenants may call. A new one must limit its response to the caller's tenant.
 const RPCS_ALLOWED_FOR_TENANTS: [&str; 16] = [
@@ -60,7 +59,7 @@ async fn start_queue_with_tenant(dir: &Path) -> Result<(InProcessQueueCluster, Q
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, newest_format).await?;
+    tokio::time::timeout(hang_timeout(), newest_format).await?;
     Ok((queue, edge))
 }
 
@@ -150,7 +149,7 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
     let beginning = history.cursor_at_time(0, 0).await?;
     assert_only_shop(
         history
-            .read_events(beginning, &any, 10, WAIT_TIMEOUT)
+            .read_events(beginning, &any, 10, hang_timeout())
             .await?
             .events,
     );

@@ -7,14 +7,13 @@ use bytes::Bytes;
 use events::{EventFilter, EventKind};
 use futures::future::try_join_all;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions};
+use harness::wait::hang_timeout;
 use proto::Ulid;
 use proto::version::SEND_OPTIONS;
 use rpc::CallError;
 use rpc::client::{ClusterKey, ClusterKeyKind};
 use suppression::{SuppressionEntry, SuppressionTable, UnsubscribeKey, UnsubscribeLink};
 use tokio::time::{sleep, timeout};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_link_works_once_through_an_edge_that_lacks_the_key() -> Result<()> {
@@ -29,7 +28,7 @@ async fn an_old_link_works_once_through_an_edge_that_lacks_the_key() -> Result<(
     let (edge, delivery, admin) = (edge?.records_client(), delivery?, admin?);
     let mut topology = admin.subscribe_topology();
     let upgraded = topology.wait_for(|it| it.state_machine() >= SEND_OPTIONS);
-    drop(timeout(WAIT_TIMEOUT, upgraded).await??);
+    drop(timeout(hang_timeout(), upgraded).await??);
 
     // Neither the queue nor the history knows this message from 2001.
     let link = UnsubscribeLink {
@@ -99,7 +98,7 @@ async fn an_old_link_works_once_through_an_edge_that_lacks_the_key() -> Result<(
             sleep(Duration::from_millis(50)).await;
         }
     };
-    let recipients = timeout(WAIT_TIMEOUT, recipients).await??;
+    let recipients = timeout(hang_timeout(), recipients).await??;
     assert_eq!(recipients, [link.address, last.address]);
     Ok(())
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use events::{Event, EventKind};
 use harness::process::node::program;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions};
+use harness::wait::hang_timeout;
 use proto::v1::{ManualPause, PauseRequest, RecordWrite, ReserveRecipientsRequest};
 use proto::version::SEND_OPTIONS;
 use rpc::client::RecordWriteOutcome;
@@ -16,7 +17,6 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SOURCE_ADDRESS_REFUSAL: &str = "one source address require storage format version 6";
 
 async fn wait_for_version(queue: &InProcessQueueCluster, version: u32) -> Result<()> {
@@ -26,7 +26,7 @@ async fn wait_for_version(queue: &InProcessQueueCluster, version: u32) -> Result
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    Ok(timeout(WAIT_TIMEOUT, reached).await?)
+    Ok(timeout(hang_timeout(), reached).await?)
 }
 
 async fn start_at_version_5(dir: &Path) -> Result<InProcessQueueCluster> {
@@ -54,7 +54,7 @@ async fn suppress(queue: &InProcessQueueCluster, dir: &Path, args: &[&str]) -> R
     command.arg("suppress").args(args).kill_on_drop(true);
     command.env("POSTROAD_QUEUE", queue.endpoints().join(","));
     command.env("POSTROAD_PKI", dir.join("admin"));
-    Ok(timeout(WAIT_TIMEOUT, command.output()).await??)
+    Ok(timeout(hang_timeout(), command.output()).await??)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,7 @@ use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
+use harness::wait::{check_time_limit, wait_until};
 
 use crate::queue_list_json;
 use crate::world::{MockSmtpServer, TestEnv};
@@ -29,14 +30,7 @@ fn combined_output(out: &Output) -> String {
 pub fn wait_for_backoff(env: &TestEnv) {
     let is_dead =
         |line: &str| line.starts_with("postroad_dead_sites_total") && !line.ends_with(" 0");
-    let until = Instant::now() + Duration::from_secs(60);
-    while !env.http_get("/metrics").lines().any(is_dead) {
-        assert!(
-            Instant::now() < until,
-            "connections fail, and there is no pause"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| env.http_get("/metrics").lines().any(is_dead));
 }
 
 /// A manual retry must skip the backoff, which could otherwise delay mail to a recovered host by up
@@ -70,11 +64,7 @@ fn manual_retry_skips_connection_backoff() {
         sink.next_message();
     }
     // The shortest backoff is longer than 10 s, so faster delivery proves that it was skipped.
-    assert!(
-        started.elapsed() < Duration::from_secs(10),
-        "{:?}",
-        started.elapsed()
-    );
+    check_time_limit("the retry", started.elapsed(), Duration::from_secs(10)).unwrap();
     assert!(up.stop().success());
 }
 
@@ -107,9 +97,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         combined_output(&hold)
     );
     let held = |env: &TestEnv| queue_list_json(env, &["--state", "held"]);
-    while held(&env)["items"].as_array().unwrap().is_empty() {
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| !held(&env)["items"].as_array().unwrap().is_empty());
     let held = held(&env);
     let reason = held["items"][0]["reason"].as_str().unwrap();
     assert_eq!(reason, "to look at");

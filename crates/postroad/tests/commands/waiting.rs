@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
+use harness::wait::{wait_for_text, wait_until};
 use serde_json::Value;
 
 use super::combined_output;
@@ -58,24 +59,13 @@ fn run_and_parse_json(env: &TestEnv, arguments: &[&str]) -> Value {
 /// Repeats a command until its output contains every string in `parts`, and returns that output.
 #[track_caller]
 fn wait_for_output(env: &TestEnv, arguments: &[&str], parts: &[&str]) -> String {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let text = combined_output(&env.run_postroad(arguments));
-        if parts.iter().all(|part| text.contains(part)) {
-            return text;
-        }
-        assert!(Instant::now() < deadline, "{parts:?} not in:\n{text}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let read = || combined_output(&env.run_postroad(arguments));
+    wait_for_text(read, |text| parts.iter().all(|part| text.contains(part)))
 }
 
 #[track_caller]
 fn wait_for_summary_count(env: &TestEnv, field: &str, count: u64) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while run_and_parse_json(env, &["queue", "summary"])[field] != count {
-        assert!(Instant::now() < deadline, "{field} is never {count}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| run_and_parse_json(env, &["queue", "summary"])[field] == count);
 }
 
 #[test]

@@ -1,12 +1,10 @@
 //! Tests of config status reporting, and of the config used while the new one is invalid.
 
 use std::process::Output;
-use std::time::{Duration, Instant};
+
+use harness::wait::{wait_for_text, wait_until};
 
 use crate::world::{MockSmtpServer, TestEnv};
-
-/// How long these tests wait for the relay to report a config change.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn combined_output(output: &Output) -> String {
     let all = [&output.stdout[..], &output.stderr].concat();
@@ -15,15 +13,7 @@ fn combined_output(output: &Output) -> String {
 
 /// Waits until the `/readyz` response contains `text`, and returns the response.
 fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
-    let until = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let ready = env.http_get("/readyz");
-        if ready.contains(text) {
-            return ready;
-        }
-        assert!(Instant::now() < until, "{ready}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_for_text(|| env.http_get("/readyz"), |ready| ready.contains(text))
 }
 
 #[test]
@@ -48,11 +38,7 @@ fn emptied_file_is_reported_and_previous_config_stays() {
     sink.next_message();
     std::fs::write(&file, declared).unwrap();
     wait_for_readyz(&env, "ready\n");
-    let until = Instant::now() + WAIT_TIMEOUT;
-    while env.http_get("/readyz").contains("previous") {
-        assert!(Instant::now() < until);
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until(|| !env.http_get("/readyz").contains("previous"));
     unusable(0);
     assert!(up.stop().success());
 }
@@ -63,18 +49,7 @@ fn apply_and_get_report_actual_state() {
     let up = env.start_relay(&[]);
     let dir = env.resource_dir();
     let dir = dir.to_str().unwrap();
-    let until = Instant::now() + WAIT_TIMEOUT;
-    while combined_output(&env.run_postroad(&["config", "status"]))
-        .matches("(-f)")
-        .count()
-        < 2
-    {
-        assert!(
-            Instant::now() < until,
-            "edge and delivery say that they read files"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_for_config_status(&env, 0, "");
     let applied = env.run_postroad(&["apply", "-f", dir]);
     assert!(applied.status.success(), "{}", combined_output(&applied));
     for node in ["edge", "delivery"] {
@@ -132,17 +107,15 @@ fn apply_and_get_report_actual_state() {
 /// Repeats `config status` until it exits with `code`, lists both nodes and prints `text`. Returns
 /// its output.
 fn wait_for_config_status(env: &TestEnv, code: i32, text: &str) -> String {
-    let until = Instant::now() + WAIT_TIMEOUT;
-    loop {
+    let read = || {
         let output = env.run_postroad(&["config", "status"]);
-        let shown = combined_output(&output);
-        let lists_both_nodes = shown.matches("(-f)").count() == 2;
-        if output.status.code() == Some(code) && lists_both_nodes && shown.contains(text) {
-            return shown;
-        }
-        assert!(Instant::now() < until, "{shown}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        format!("{}{}", combined_output(&output), output.status)
+    };
+    wait_for_text(read, |shown| {
+        shown.ends_with(&format!("exit status: {code}"))
+            && shown.matches("(-f)").count() == 2
+            && shown.contains(text)
+    })
 }
 
 #[test]

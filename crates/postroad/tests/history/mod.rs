@@ -10,10 +10,11 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc;
 use std::time::Instant;
 
+use harness::wait::hang_timeout;
 use serde_json::Value;
 
 use crate::world::TestEnv;
-use relay::{RELAY_WAIT_TIMEOUT, env_with_history, send_numbered_message, split_arguments, until};
+use relay::{env_with_history, send_numbered_message, split_arguments, until};
 
 const DID_IT_ARRIVE_PAGE: &str = include_str!("../../../../docs/guides/did-it-arrive.md");
 const DOC_EXAMPLE_HEADINGS: [&str; 5] = [
@@ -185,7 +186,7 @@ fn follow_prints_events_once_and_exits_on_closed_pipe() {
             .try_for_each(|line| sender.send(line.unwrap()))
     });
     let next_is = |id: String| {
-        let line = printed.recv_timeout(RELAY_WAIT_TIMEOUT).unwrap();
+        let line = printed.recv_timeout(hang_timeout()).unwrap();
         assert!(line.contains(&id), "{id}: {line}");
     };
     next_is(first);
@@ -196,10 +197,7 @@ fn follow_prints_events_once_and_exits_on_closed_pipe() {
 
     let began = Instant::now();
     while follower.0.try_wait().unwrap().is_none() {
-        assert!(
-            began.elapsed() < RELAY_WAIT_TIMEOUT,
-            "it outlives its reader"
-        );
+        assert!(began.elapsed() < hang_timeout(), "it outlives its reader");
         send_numbered_message(&env, "carol@example.org", 4);
     }
     assert!(follower.0.wait().unwrap().success());

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::world::TestEnv;
+use harness::wait::hang_timeout;
 
-/// Maximum wait for the relay. A relay that takes longer is considered hung.
-pub const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::world::TestEnv;
 
 /// Creates the test environment and its mock next hops, with message history kept for `days` days.
 pub fn env_with_history(days: u32) -> TestEnv {
@@ -95,7 +94,7 @@ pub fn until(env: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> 
             return text;
         }
         assert!(
-            began.elapsed() < RELAY_WAIT_TIMEOUT,
+            began.elapsed() < hang_timeout(),
             "{command} printed:\n{text}{}",
             String::from_utf8_lossy(&out.stderr)
         );

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::Stdio;
 
+use harness::wait::wait_until;
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
 
@@ -12,7 +13,7 @@ use super::relay::{env_with_history, split_arguments, until};
 use super::{assert_command_fails, run_and_parse_json};
 use crate::console_login::KillOnDropChild;
 use crate::dev::send_and_read_to_end;
-use crate::http_api::{call, wait_until};
+use crate::http_api::call;
 use crate::world::TestEnv;
 
 const PASSWORD: &str = "cORRECT-horse-7";
@@ -134,7 +135,7 @@ fn an_account_that_sends_to_unknown_addresses_is_held_and_others_are_not() {
     let relay = Relay::new();
     let env = &relay.env;
     let up = env.start_relay(&[]);
-    // Each wait fails after a minute.
+
     relay.send_by_http("web", &unknown_addresses("first"));
     relay.wait_for_gauge("held", "web@default", 1);
     relay.wait_for_gauge("over_threshold", "example.com", 1);

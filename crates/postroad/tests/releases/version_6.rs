@@ -5,10 +5,11 @@ use std::fs;
 use std::net::TcpStream;
 
 use free_port::free_port;
+use harness::wait::wait_until;
 use serde_json::{Value, json};
 
 use super::unpack_fixture;
-use crate::http_api::{call, wait_until};
+use crate::http_api::call;
 use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
 
 /// When the scheduled message is due, in Unix milliseconds: 2027-01-26T13:29:17Z.

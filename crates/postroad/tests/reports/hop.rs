@@ -5,8 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// How long to wait for a delivery attempt.
-const DELIVERY_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use harness::wait::hang_timeout;
 
 /// Configures the replies of the mock SMTP server.
 #[derive(Clone, Copy, Default)]
@@ -52,7 +51,7 @@ impl MockNextHop {
     }
 
     pub fn next_attempt(&self) -> RecordedDeliveryAttempt {
-        let recorded = self.recorded.recv_timeout(DELIVERY_WAIT_TIMEOUT);
+        let recorded = self.recorded.recv_timeout(hang_timeout());
         recorded.expect("the relay comes with a message")
     }
 

@@ -3,9 +3,10 @@
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use events::{EventFilter, EventKind};
+use harness::wait::wait_until;
 use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 
@@ -60,7 +61,7 @@ impl FeedbackTestRelay {
         // Retry until return paths are signed, because a new cluster must first upgrade its storage
         // format.
         let mut path = String::new();
-        wait_until("a signed return path", || {
+        wait_until(|| {
             path = relay.send_and_get_return_path(SENDER_ADDRESS);
             path != SENDER_ADDRESS && relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250"
         });
@@ -113,7 +114,7 @@ impl FeedbackTestRelay {
 
     fn wait_for_feedback_count(&self, outcome: &str, count: u32) {
         let wanted = format!("postroad_feedback_messages_total{{outcome=\"{outcome}\"}} {count}\n");
-        wait_until(&wanted, || self.env.http_get("/metrics").contains(&wanted));
+        wait_until(|| self.env.http_get("/metrics").contains(&wanted));
     }
 
     /// Returns `KIND RECIPIENT` for each event in the message history whose kind is in `kinds`.
@@ -151,14 +152,6 @@ impl FeedbackTestRelay {
         let out = self.env.run_postroad(&["suppress", "list", "-o", "json"]);
         assert!(out.status.success(), "{out:?}");
         String::from_utf8_lossy(&out.stdout).contains(RECIPIENT_ADDRESS)
-    }
-}
-
-pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < until, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(50));
     }
 }
 
@@ -219,7 +212,7 @@ fn feedback_is_recorded_once_and_bounces_are_forwarded() {
     relay.wait_for_feedback_count("repeated", 2);
     assert!(!relay.is_recipient_suppressed());
 
-    wait_until("the complaint", || {
+    wait_until(|| {
         !relay
             .list_history_events(&[EventKind::Complained])
             .is_empty()
@@ -278,7 +271,7 @@ fn a_complaint_puts_the_sender_domain_on_hold() {
                    spec: {reputation: {minRecipients: 1, minComplaints: 1, holdDomains: true}}\n";
     relay.env.write_resource_file("cluster", cluster);
     let _up = relay.env.start_relay(&[]);
-    wait_until("the hold", || {
+    wait_until(|| {
         let list = relay.env.run_postroad(&["reputation", "list"]).stdout;
         let words = ["domain shop.example", " held ", "1 complaints for 1 "];
         let list = String::from_utf8_lossy(&list);
@@ -295,11 +288,9 @@ fn a_complaint_does_not_suppress_a_redirected_recipient() {
                    delivery: {onlyTo: [bounces.shop.example], redirectTo: qa@example.com}}\n";
     relay.env.write_resource_file("cluster", cluster);
     let _up = relay.env.start_relay(&[]);
-    wait_until("the edge", || {
-        relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250"
-    });
+    wait_until(|| relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250");
     // Retry, because the delivery node may start with the previous configuration.
-    wait_until("the redirect", || {
+    wait_until(|| {
         submit_over_smtp(
             &relay.env,
             SENDER_ADDRESS,
@@ -343,9 +334,7 @@ fn a_return_path_domain_makes_no_open_relay_and_no_backscatter() {
     assert!(relay.sender_server.is_silent_for(Duration::ZERO));
 
     relay.submit_as_external_sender(&path, AUTO_REPLY_MESSAGE);
-    wait_until("the refusal", || {
-        !relay.list_history_events(&[EventKind::Bounced]).is_empty()
-    });
+    wait_until(|| !relay.list_history_events(&[EventKind::Bounced]).is_empty());
     assert!(relay.recipient_server.is_silent_for(Duration::from_secs(1)));
 }
 
@@ -357,9 +346,7 @@ fn a_bounce_reaches_the_sender_after_a_restart_without_history() {
                    spec: {events: {days: 0}, access: {networks: [127.0.0.0/8]}}\n";
     relay.env.write_resource_file("cluster", cluster);
     let _up = relay.env.start_relay(&[]);
-    wait_until("the edge", || {
-        relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250"
-    });
+    wait_until(|| relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250");
     relay.assert_forwarded_to_sender(&path, &build_bounce_message(RECIPIENT_ADDRESS));
     relay.submit_as_external_sender(
         &path,

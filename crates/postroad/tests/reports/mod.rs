@@ -11,6 +11,7 @@ pub mod hop;
 mod late;
 mod own_mail;
 
+use harness::wait::wait_until;
 use hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
 
 const ACCEPTS_7BIT_ONLY: MockNextHopConfig = MockNextHopConfig {
@@ -162,12 +163,8 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
         let mut warnings = lines.filter(|line| line.contains("WARN") && line.contains(&id));
         warnings.next()
     };
-    let line = loop {
-        match lost() {
-            Some(line) => break line,
-            None => std::thread::sleep(std::time::Duration::from_millis(50)),
-        }
-    };
+    wait_until(|| lost().is_some());
+    let line = lost().unwrap();
     assert!(
         line.contains("a delivery report could not be delivered"),
         "{line}"

@@ -1,10 +1,10 @@
 //! The relay's own mail: where bounces go, and who is told when they fail.
 
+use harness::wait::wait_until;
 use serde_json::Value;
 
 use super::forwarding::{in_tenant, message_from, relay_domain, sender_of};
 use super::hop::MockNextHop;
-use super::late::wait_until;
 use super::{ACCEPTS_7BIT_ONLY, RECIPIENT_REJECTING_CONFIG, submit_over_smtp};
 use crate::world::{RelayProcess, TestEnv};
 
@@ -41,10 +41,8 @@ impl Relay {
             let process = env.start_relay_without_files();
             let dir = env.resource_dir();
             let apply = ["apply", "-f", dir.to_str().unwrap()];
-            wait_until("`apply` to succeed", || {
-                env.run_postroad(&apply).status.success()
-            });
-            wait_until("all roles to have the configuration", || {
+            wait_until(|| env.run_postroad(&apply).status.success());
+            wait_until(|| {
                 let status = env.run_postroad(&["config", "status", "-o", "json"]).stdout;
                 let status: Value = serde_json::from_slice(&status).unwrap_or_default();
                 let nodes = status["nodes"].as_array().into_iter().flatten();
@@ -59,7 +57,7 @@ impl Relay {
         let env = TestEnv::new(refusing.port);
         env.write_resource_file("more", &resources.concat());
         let process = start(&env);
-        wait_until("the newest storage version", || {
+        wait_until(|| {
             let status = env.run_postroad(&["upgrade"]).stdout;
             status.starts_with(b"the latest storage format is active")
         });
@@ -78,7 +76,7 @@ impl Relay {
     fn events(&self, flags: &str, count: usize) -> Vec<Value> {
         let command = format!("log -o json {flags}");
         let mut events = Vec::new();
-        wait_until(&command, || {
+        wait_until(|| {
             let output = self.env.run_postroad(&Vec::from_iter(command.split(' ')));
             let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
             events = lines.map(Result::unwrap).collect();

@@ -3,7 +3,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use super::relay::{SENDER_ADDRESS, SuppressionTestRelay, wait_until};
+use harness::wait::wait_until;
+
+use super::relay::{SENDER_ADDRESS, SuppressionTestRelay};
 
 /// Runs a command, asserts that it succeeds and returns its standard error.
 fn run_for_stderr(relay: &SuppressionTestRelay, command: &str) -> String {

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use events::{BounceOrComplaint, Event, EventDetail, EventKind, Reason};
+use harness::wait::wait_until;
 use resource::SuppressionSettings;
 use rustix::process::{Pid, Signal, kill_process};
 use suppression::{DAY_MS, SuppressionChecker, SuppressionStatus, apply_bounce_or_complaint};
 
-use relay::{SENDER_ADDRESS, SuppressionTestRelay, wait_until};
+use relay::{SENDER_ADDRESS, SuppressionTestRelay};
 
 #[test]
 fn suppressed_recipient_bounces_and_others_get_the_message() {

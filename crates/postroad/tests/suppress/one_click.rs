@@ -2,9 +2,10 @@
 
 use std::net::TcpStream;
 
+use harness::wait::wait_until;
 use serde_json::{Value, json};
 
-use super::relay::{SENDER_ADDRESS, SuppressionTestRelay, wait_until};
+use super::relay::{SENDER_ADDRESS, SuppressionTestRelay};
 use crate::dev::send_and_read_to_end;
 use crate::http_api::call;
 

@@ -4,16 +4,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
 
+use harness::wait::{hang_timeout, wait_until};
 use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 use serde_json::Value;
 
 use crate::world::{RelayProcess, TestEnv};
-
-/// Maximum wait for the relay. A relay that takes longer is considered hung.
-const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const SENDER_ADDRESS: &str = "app@example.com";
 
@@ -100,7 +97,7 @@ impl SuppressionTestRelay {
 
     pub fn next_delivered_message(&self) -> RecipientsAndContent {
         self.received
-            .recv_timeout(RELAY_WAIT_TIMEOUT)
+            .recv_timeout(hang_timeout())
             .expect("a message arrives")
     }
 
@@ -120,14 +117,6 @@ impl SuppressionTestRelay {
             tls: Arc::new(NodeTls::load(&data.join("pki/admin")).unwrap()),
             name: "test".into(),
         })
-    }
-}
-
-pub fn wait_until(mut is_done: impl FnMut() -> bool) {
-    let until = Instant::now() + RELAY_WAIT_TIMEOUT;
-    while !is_done() {
-        assert!(Instant::now() < until, "the condition never held");
-        std::thread::sleep(Duration::from_millis(50));
     }
 }
 

@@ -4,13 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
+use harness::wait::hang_timeout;
+
 use crate::world::{MockSmtpServer, TestEnv};
 
 /// Retries a command until it succeeds. A new queue accepts suppressions only after it has upgraded
 /// its storage format.
 #[track_caller]
 fn run_until_success(env: &TestEnv, arguments: &[&str]) -> String {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + hang_timeout();
     loop {
         let output = env.run_postroad(arguments);
         if output.status.success() {

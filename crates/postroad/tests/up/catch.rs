@@ -2,9 +2,10 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use free_port::free_port;
+use harness::wait::{wait_for_text, wait_until};
 use serde_json::Value;
 
 use crate::commands::{MESSAGES_TO_TRIGGER_BACKOFF, wait_for_backoff};
@@ -103,19 +104,14 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
 
     let (_inbox, _, web) = start_inbox(&env, port, &[("default", "three")]);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
+    wait_until(|| {
         // Run `queue retry` on every iteration, because it skips mail that a delivery node has
         // leased at that moment.
         env.run_postroad(&["queue", "retry", "--destination", "example.com", "--yes"]);
         let (_, list) = http_get(&web, DEFAULT_TENANT_BASIC_AUTH, "/api/v1/messages");
         let list: Value = serde_json::from_str(&list).unwrap();
-        if list["total"] == MESSAGES_TO_TRIGGER_BACKOFF {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{list}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        list["total"] == MESSAGES_TO_TRIGGER_BACKOFF
+    });
     assert!(sink.is_silent_for(Duration::ZERO));
 }
 
@@ -146,7 +142,8 @@ fn each_tenant_sees_only_its_own_caught_mail() {
         (BLOG_TENANT_BASIC_AUTH, "blog"),
         (SHOP_TENANT_BASIC_AUTH, "shop"),
     ] {
-        let (_, list) = http_get(&web, login, "/api/v1/messages?wait=30s");
+        let read = || http_get(&web, login, "/api/v1/messages?wait=30s").1;
+        let list = wait_for_text(read, |list| list.contains("Subject"));
         let list: Value = serde_json::from_str(&list).unwrap();
         assert_eq!(list["total"], 1, "{list}");
         assert_eq!(list["messages"][0]["Subject"], tenant);

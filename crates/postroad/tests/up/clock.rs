@@ -4,6 +4,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use harness::wait::{hang_timeout, wait_for_text};
+
 use crate::MESSAGE;
 use crate::world::{MockSmtpServer, TestEnv};
 
@@ -45,24 +47,13 @@ fn set_clock_days_ahead(env: &TestEnv, days: usize) {
 
 /// Repeats a command until it succeeds, and returns its output.
 fn run_until_success(env: &TestEnv, command: &str) -> String {
-    let until = Instant::now() + Duration::from_secs(60);
+    let until = Instant::now() + hang_timeout();
     loop {
         let out = env.run_postroad(&command.split(' ').collect::<Vec<_>>());
         if out.status.success() {
             return String::from_utf8(out.stdout).unwrap();
         }
         assert!(Instant::now() < until, "{out:?}\n{}", env.read_log());
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
-/// Polls until the result of `read` contains `text`. Logs and history are written in the
-/// background.
-#[track_caller]
-fn wait_for_text(text: &str, read: impl Fn() -> String) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while !read().contains(text) {
-        assert!(Instant::now() < until, "{text:?} is not in:\n{}", read());
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -94,12 +85,16 @@ fn a_start_with_the_clock_ahead_deletes_nothing() {
 
     set_clock_days_ahead(&env, 30);
     let up = env.start_relay(&[]);
-    wait_for_text("the system clock jumped forward", || env.read_log());
+    wait_for_text(
+        || env.read_log(),
+        |text| text.contains("the system clock jumped forward"),
+    );
     env.send_message(MESSAGE);
     assert_eq!(days_until_item_timestamp(&env, "expires_ms"), 35);
-    wait_for_text("accepted", || {
-        run_until_success(&env, "trace --to before@example.com")
-    });
+    wait_for_text(
+        || run_until_success(&env, "trace --to before@example.com"),
+        |text| text.contains("accepted"),
+    );
     assert!(up.stop().success());
 
     env.env.clear();
@@ -107,9 +102,10 @@ fn a_start_with_the_clock_ahead_deletes_nothing() {
     env.send_message(MESSAGE);
     assert_eq!(days_until_item_timestamp(&env, "expires_ms"), 5);
     assert!(run_until_success(&env, "suppress list").contains("gone@else.example"));
-    wait_for_text("accepted", || {
-        run_until_success(&env, "trace --to before@example.com")
-    });
+    wait_for_text(
+        || run_until_success(&env, "trace --to before@example.com"),
+        |text| text.contains("accepted"),
+    );
 }
 
 #[test]
@@ -124,8 +120,12 @@ fn clock_correction_needs_no_restart() {
     sink.next_message();
     run_until_success(&env, "suppress add gone@else.example --days 2");
     assert!(run_until_success(&env, "suppress list").contains("gone@else.example"));
-    wait_for_text("accepted", || {
-        run_until_success(&env, "trace --to after@example.com")
-    });
-    wait_for_text("the system clock jumped", || env.read_log());
+    wait_for_text(
+        || run_until_success(&env, "trace --to after@example.com"),
+        |text| text.contains("accepted"),
+    );
+    wait_for_text(
+        || env.read_log(),
+        |text| text.contains("the system clock jumped"),
+    );
 }

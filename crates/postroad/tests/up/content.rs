@@ -1,8 +1,8 @@
 //! End-to-end test of `queue show --content` against a running `postroad up`.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
 
+use harness::wait::wait_for_text;
 use rpc::{Role, pki};
 
 use crate::world::{TestEnv, strip_trace_headers};
@@ -52,10 +52,9 @@ fn reading_content_is_authorized_exact_and_logged() {
         let certificate = format!("/{role}/{name}");
         let parts = ["was read", id, certificate.as_str(), "\"ann\""];
         let is_reading = |line: &&str| parts.iter().all(|part| line.contains(part));
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while env.read_log().lines().filter(is_reading).count() != 2 {
-            assert!(Instant::now() < deadline, "{}", env.read_log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_text(
+            || env.read_log(),
+            |log| log.lines().filter(is_reading).count() == 2,
+        );
     }
 }

@@ -4,11 +4,11 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use harness::wait::{Deadline, wait_for_text};
 
 use crate::world::{MockSmtpServer, TestEnv};
-
-const CRASH_LOOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves an SMTP session that forwards each RCPT command to the test and never replies to it.
 fn serve_stalling_session(mut socket: &TcpStream, sender: &mpsc::Sender<String>) -> Option<()> {
@@ -51,17 +51,14 @@ fn a_message_that_keeps_crashing_up_is_held() {
         let out = env.run_postroad(&send.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{out:?}");
     }
-    let until = Instant::now() + CRASH_LOOP_TIMEOUT;
+
     let retry = ["queue", "retry", "--state", "waiting", "--yes"];
     for _ in 0..3 {
         // Force retries until the next attempt starts. After the second crash, both messages would
         // otherwise wait for five minutes.
+        let deadline = Deadline::start();
         while recipients.recv_timeout(Duration::from_millis(300)).is_err() {
-            assert!(
-                Instant::now() < until,
-                "it is not tried: {}",
-                env.read_log()
-            );
+            assert!(deadline.is_ahead(), "it is not tried: {}", env.read_log());
             env.run_postroad(&retry);
         }
         // Retry once more, because the lease on the message to example.org may have expired later
@@ -70,17 +67,8 @@ fn a_message_that_keeps_crashing_up_is_held() {
         up.kill();
         up = env.start_relay(&[]);
     }
-    while !crate::queue_list_json(&env, &[])
-        .to_string()
-        .contains("crashed repeatedly")
-    {
-        assert!(
-            Instant::now() < until,
-            "nothing is held: {}",
-            env.read_log()
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let list = || crate::queue_list_json(&env, &[]).to_string();
+    wait_for_text(list, |list| list.contains("crashed repeatedly"));
     MockSmtpServer::with_listener(silent).next_message();
     assert!(recipients.try_recv().is_err(), "it was tried a fourth time");
 }

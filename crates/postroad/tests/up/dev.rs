@@ -5,11 +5,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+
+use harness::wait::{hang_timeout, wait_for_text};
 
 use crate::http_api::call;
-
-const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A child process that is killed on drop.
 pub struct KillOnDropChild(pub Child);
@@ -40,7 +39,7 @@ pub fn send_and_read_to_end(address: &str, is_smtp: bool, input: &str) -> String
     let mut socket = BufReader::new(TcpStream::connect(address).unwrap());
     socket
         .get_ref()
-        .set_read_timeout(Some(RELAY_WAIT_TIMEOUT))
+        .set_read_timeout(Some(hang_timeout()))
         .unwrap();
     let mut output = String::new();
     if is_smtp {
@@ -71,7 +70,7 @@ fn dev_catches_all_mail_and_fails_on_demand() {
         }
     });
     let next = |label: &str| {
-        let line = lines.recv_timeout(RELAY_WAIT_TIMEOUT).unwrap();
+        let line = lines.recv_timeout(hang_timeout()).unwrap();
         line.strip_prefix(label).expect(&line).to_owned()
     };
     let (smtp, web, tls) = (next("SMTP   "), next("Web    http://"), next("TLS    "));
@@ -145,14 +144,15 @@ fn dev_catches_all_mail_and_fails_on_demand() {
         let send = format!("send --server {smtp} --from app@shop.example --to {name}@catch.test");
         run_for_stdout(dir, &send);
     }
-    let deadline = Instant::now() + RELAY_WAIT_TIMEOUT;
+
     for (name, kind) in cases {
         // No `--data` flag is passed: `log` must find the data directory of `postroad dev` by
         // itself.
         let log = format!("log --result {kind} -o json");
-        while !run_for_stdout(dir, &log).contains(&format!("\"{name}@catch.test\"")) {
-            assert!(Instant::now() < deadline, "no event {kind}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let recipient = format!("\"{name}@catch.test\"");
+        wait_for_text(
+            || run_for_stdout(dir, &log),
+            |events| events.contains(&recipient),
+        );
     }
 }

@@ -3,17 +3,15 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use harness::wait::{hang_timeout, wait_until};
 use rpc::{Role, pki};
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
 
 use crate::dev::send_and_read_to_end;
 use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
-
-/// Maximum wait for the relay. A relay that takes longer is considered hung.
-const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends one request and returns the status and the body, as a string if it is not JSON. `headers`
 /// are whole lines.
@@ -31,15 +29,6 @@ pub fn call(address: &str, method_and_target: &str, headers: &str, body: &str) -
 
 fn key_of(tenant: &str) -> ApiKey {
     ApiKey::generate(AccountTag::new(tenant, "app"), [7; RANDOM_BYTES])
-}
-
-#[track_caller]
-pub fn wait_until(mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + RELAY_WAIT_TIMEOUT;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "the relay did not get there");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 /// A relay with the tenants `shop` and `blog`. Shop's mail to example.com goes to one server, and
@@ -192,7 +181,7 @@ fn messages_and_suppressions_are_managed_within_a_tenant() {
 
     // Past its final dot, a message cannot be stopped, and the response must not say otherwise.
     let split = relay.queue("split", json!({"to": ["c@example.com", "d@slow.example"]}));
-    has_arrived.recv_timeout(RELAY_WAIT_TIMEOUT).unwrap();
+    has_arrived.recv_timeout(hang_timeout()).unwrap();
     sink.next_message();
     relay.wait_for_statuses(&split, &["delivered", "sending"]);
     let (_, body) = relay.call("shop", &format!("DELETE {split}"), "", "");

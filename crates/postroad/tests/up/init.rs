@@ -6,6 +6,8 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
+use harness::wait::hang_timeout;
+
 use crate::private_ca::write_loopback_certificate;
 use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
 
@@ -206,7 +208,8 @@ fn ctrl_c_at_the_password_prompt_turns_echo_on_again() {
 /// dialog.
 fn spawn_in_terminal(shell: &str, dir: &Path) -> Child {
     Command::new("timeout")
-        .args(["60", "script", "-qefc", shell, "/dev/null"])
+        .arg(hang_timeout().as_secs().to_string())
+        .args(["script", "-qefc", shell, "/dev/null"])
         .env("PROGRAM", env!("CARGO_BIN_EXE_postroad"))
         .env("SHELL", "/bin/sh")
         .current_dir(dir)

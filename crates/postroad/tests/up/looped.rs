@@ -1,6 +1,6 @@
 //! Tests a mail loop in which a tenant's smart host is the relay itself.
 
-use std::time::{Duration, Instant};
+use harness::wait::wait_for_text;
 
 use crate::queue_list_json;
 use crate::world::{MockSmtpServer, TestEnv};
@@ -27,14 +27,8 @@ fn looped_mail_does_not_gain_relay_rights() {
     }
     // A regular client at the same IP address can still relay.
     assert!(String::from_utf8_lossy(&sink.next_message()).contains("x@a.example"));
-    let until = Instant::now() + Duration::from_secs(30);
-    while !queue_list_json(&env, &[])
-        .to_string()
-        .contains("mail loops back to this relay")
-    {
-        assert!(Instant::now() < until, "{}", queue_list_json(&env, &[]));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let list = || queue_list_json(&env, &[]).to_string();
+    wait_for_text(list, |list| list.contains("mail loops back to this relay"));
     let accepted = "postroad_accepted_messages_total{outcome=\"queued\"} 2\n";
     assert!(env.http_get("/metrics").contains(accepted));
 }

@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use harness::wait::{wait_for_text, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use crate::world::{MockSmtpServer, TestEnv};
@@ -79,11 +80,9 @@ fn private_ca_target_works_once_its_secret_exists() {
 
     env.send_message(b"Subject: private\n\nbody\n");
     let waiting = || crate::queue_list_json(&env, &[]).to_string();
-    let until = Instant::now() + Duration::from_secs(60);
-    while !waiting().contains("the CA Secret default/company does not exist") {
-        assert!(Instant::now() < until, "{}", waiting());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_for_text(waiting, |list| {
+        list.contains("the CA Secret default/company does not exist")
+    });
     assert!(sink.is_silent_for(Duration::ZERO));
 
     let secret = env.resource_dir().join("secrets/company");
@@ -94,15 +93,10 @@ fn private_ca_target_works_once_its_secret_exists() {
 
     // Retry, because the edge accepts the recipient if the target is slow to answer the recipient
     // check.
-    let until = Instant::now() + Duration::from_secs(60);
-    loop {
+    wait_until(|| {
         let (accepted, output) = try_send_message(&env, "eve@shop.example");
-        if !accepted && output.contains("550 ") {
-            break;
-        }
-        assert!(Instant::now() < until, "{output}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        !accepted && output.contains("550 ")
+    });
     // This domain names no CA Secret, so the edge cannot verify recipients with the target and
     // accepts them all.
     let (accepted, output) = try_send_message(&env, "eve@other.example");

@@ -6,9 +6,10 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use crate::http_api::wait_until;
+use harness::wait::{wait_for_text, wait_until};
+
 use crate::reports::RECIPIENT_REJECTING_CONFIG;
 use crate::reports::hop::MockNextHop;
 use crate::world::{MockSmtpServer, TestEnv};
@@ -89,17 +90,9 @@ impl Machine {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    #[track_caller]
     fn wait_for_mailq(&self, is_expected: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            let listed = self.succeed("mailq", "");
-            if is_expected(&listed) {
-                return listed;
-            }
-            let log = self.env.read_log();
-            assert!(Instant::now() < deadline, "{listed}\n{log}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        wait_for_text(|| self.succeed("mailq", ""), is_expected)
     }
 
     fn next_message(&self) -> String {
@@ -195,9 +188,11 @@ fn refused_mail_is_kept_until_the_configuration_accepts_it() {
     assert!(report.contains("the running relay has read it"), "{report}");
     machine.next_message();
     machine.wait_for_mailq(|listed| listed == EMPTY);
-    let log = machine.env.run_postroad(&["log", "-o", "json"]).stdout;
-    let log = String::from_utf8(log).unwrap();
-    assert!(log.contains("dave@example.com"), "{log}");
+    wait_until(|| {
+        machine
+            .postroad(&["log", "-o", "json"])
+            .contains("dave@example.com")
+    });
     assert!(machine.hop.is_silent_for(Duration::from_millis(200)));
 }
 

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use std::time::Duration;
+
+use harness::wait::wait_until;
 
 use crate::releases::verified_message_id;
 use crate::world::{MockSmtpServer, TestEnv};
@@ -58,11 +59,9 @@ fn version_4_data_opens_without_loss() {
     assert!(unpacked.unwrap().success());
 
     let up = env.start_relay(&[]);
-    let upgraded = (0..300).any(|_| {
-        std::thread::sleep(Duration::from_millis(100));
+    wait_until(|| {
         String::from_utf8_lossy(&env.run_postroad(&["upgrade"]).stdout).contains("latest")
     });
-    assert!(upgraded, "{}", env.read_log());
     for action in ["retry", "release"] {
         let done = env.run_postroad(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");

@@ -10,9 +10,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
-
-/// Maximum wait for the relay process. A process that takes longer is considered hung.
-const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use harness::wait::hang_timeout;
 
 /// A mock SMTP server that accepts all mail and records each message's content, with dot-stuffing
 /// removed.
@@ -42,7 +40,7 @@ impl MockSmtpServer {
 
     pub fn next_message(&self) -> Vec<u8> {
         self.messages
-            .recv_timeout(RELAY_WAIT_TIMEOUT)
+            .recv_timeout(hang_timeout())
             .expect("a message arrives")
     }
 
@@ -256,7 +254,7 @@ impl RelayProcess {
     pub fn stop(mut self) -> ExitStatus {
         let pid = rustix::process::Pid::from_child(&self.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        let until = Instant::now() + RELAY_WAIT_TIMEOUT;
+        let until = Instant::now() + hang_timeout();
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
                 return status;

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::process::bouncing;
+use harness::wait::hang_timeout;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::processes;
 use super::prometheus::Prometheus;
 use crate::dkim::{Knot, SigningTestDomain, with_fast_clock};
-use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT, chart};
+use crate::relay::{OPERATOR_NAMESPACE, Relay, chart};
 
 /// An alert name, and the labels that must identify the faulty component.
 type AlertNameAndLabels = (&'static str, &'static str);
@@ -53,9 +54,6 @@ const OUTAGE_ALERTS: [AlertNameAndLabels; 3] = [
     ("PostroadOperatorHasNoLeader", ""),
     ("PostroadQueueDown", "postroad_dev_cluster='postroad'"),
 ];
-/// Timeout for an alert to fire. The slowest alert needs six failures with the operator's backoff
-/// between them, about 40 seconds.
-const ALERT_FIRING_TIMEOUT: Duration = Duration::from_secs(120);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A pool whose certificate the operator cannot write, because an unrelated Secret has the same
@@ -159,7 +157,7 @@ fn wait_until_inactive(
 ) -> Result<()> {
     relay.poll_until_ok(
         "no alert is active without its fault",
-        SHORT_TIMEOUT,
+        hang_timeout(),
         || {
             prometheus.refresh_scrape_targets()?;
             for (alert, labels) in scenarios {
@@ -174,7 +172,7 @@ fn wait_until_inactive(
 
 /// Waits until all of these alerts fire; the error names every one that does not.
 fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[AlertNameAndLabels]) -> Result<()> {
-    let end = Instant::now() + ALERT_FIRING_TIMEOUT;
+    let end = Instant::now() + hang_timeout();
     loop {
         prometheus.refresh_scrape_targets()?;
         let mut missing = Vec::new();
@@ -280,7 +278,7 @@ fn scale_operator(relay: &Relay<'_>, count: usize) -> Result<()> {
         "deployment/postroad-operator",
         &replicas,
     ])?;
-    relay.poll_until_ok("the operator is scaled", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the operator is scaled", hang_timeout(), || {
         let pods = cluster.kubectl(&["-n", OPERATOR_NAMESPACE, "get", "pods", "-o", "name"])?;
         ensure!(pods.lines().count() == count, "{pods}");
         Ok(())

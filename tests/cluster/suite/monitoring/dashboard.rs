@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use harness::kubernetes::KubernetesCluster;
+use harness::wait::hang_timeout;
 use serde_json::Value;
 
 use super::prometheus::{Prometheus, curl, json_elements, json_str, rendered_chart_objects};
-use crate::relay::{Relay, SHORT_TIMEOUT};
+use crate::relay::Relay;
 use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. Generous, because this test only needs mail to flow.
-const MAX_ACCEPT_GAP: Duration = SHORT_TIMEOUT;
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(60);
 /// promtool's exit code for metrics that parse and have lint findings.
 const LINT_FINDINGS_EXIT_CODE: i32 = 3;
 
@@ -25,7 +26,7 @@ fn every_query_has_data_and_every_scrape_passes_the_lint() {
         let traffic = BackgroundMailTraffic::start(&relay, "dashboard")?;
         let prometheus = Prometheus::start(cluster, Vec::new())?;
         let queries = panel_queries(&prometheus, &load_dashboard_json(cluster)?)?;
-        relay.poll_until_ok("every query has data", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("every query has data", hang_timeout(), || {
             let mut empty = Vec::new();
             for query in &queries {
                 let samples = prometheus.query(query)?;

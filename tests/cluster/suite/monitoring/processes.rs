@@ -4,9 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use harness::process::damage::{
-    self, DAMAGED_NODE, NodeStartOutcome, STATE_FLUSH_WAIT, WAIT_TIMEOUT,
-};
+use harness::process::damage::{self, DAMAGED_NODE, NodeStartOutcome, STATE_FLUSH_WAIT};
 use harness::process::records::{flip_bit, read_wal_records};
 use harness::process::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
 use rpc::Role;
@@ -125,6 +123,6 @@ async fn send_messages(nodes: &Cluster, count: u64) -> Result<()> {
         ..MailWorkload::new(count, &[RECIPIENT_DOMAIN])
     };
     LoadGenerator::start(&nodes.edges, load)
-        .wait_until_done(WAIT_TIMEOUT)
+        .wait_until_done()
         .await
 }

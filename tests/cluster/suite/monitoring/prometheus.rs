@@ -11,11 +11,12 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
 use harness::kubernetes::KubernetesCluster;
+use harness::wait::hang_timeout;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::charts::{MONITORING_API_ARGS, OLDEST_KUBE_VERSION_ARGS};
-use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, SHORT_TIMEOUT, chart};
+use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, chart};
 
 /// Scrape and rule evaluation interval.
 const SCRAPE_INTERVAL: &str = "2s";
@@ -133,7 +134,7 @@ impl<'a> Prometheus<'a> {
             dir,
         };
         let scraped =
-            cluster.poll_until_ok("Prometheus scrapes every target", SHORT_TIMEOUT, || {
+            cluster.poll_until_ok("Prometheus scrapes every target", hang_timeout(), || {
                 let targets = prometheus.refresh_scrape_targets()?.len();
                 let up = prometheus.query("up == 1 and sum_over_time(up[1m]) >= 3")?;
                 ensure!(up.len() == targets, "{targets} targets; up are {up:?}");

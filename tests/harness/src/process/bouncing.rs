@@ -1,7 +1,5 @@
 //! A cluster that holds a sender domain after too many bounces, and whose next hop knows nobody.
 
-use std::time::Duration;
-
 use anyhow::Result;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -12,8 +10,6 @@ use super::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
 pub const SENDER_DOMAIN: &str = "origin.test";
 /// Number of bounces at which the domain is held.
 pub const MIN_RECIPIENTS: u64 = 20;
-/// Time after which sending counts as hung.
-const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts the cluster with `queues` queue nodes, one edge and one delivery node.
 pub async fn start_cluster(queues: u32) -> Result<Cluster> {
@@ -63,7 +59,7 @@ pub async fn send(cluster: &Cluster, first_id: u64, count: u64) -> Result<()> {
         ..MailWorkload::new(count, &["nobody.test"])
     };
     let mut sending = LoadGenerator::start(&cluster.edges, load);
-    sending.wait_until_done(SEND_TIMEOUT).await
+    sending.wait_until_done().await
 }
 
 async fn reject_recipients(socket: TcpStream) -> std::io::Result<()> {

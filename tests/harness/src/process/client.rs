@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -15,11 +15,10 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::api::{ApiConnection, ApiRequest};
+use crate::wait::{Deadline, hang_timeout};
 
 /// Delay before retrying a message.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Timeout for one attempt. Must exceed the 120 s after which the edge gives up on the queue.
-const SUBMISSION_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Maximum messages per connection.
 const MESSAGES_PER_CONNECTION: usize = 50;
 
@@ -257,24 +256,24 @@ impl LoadGenerator {
     }
 
     /// Waits until `count` messages have got 250.
-    pub async fn wait_for_acks(&self, count: u64, timeout: Duration) -> Result<()> {
-        let until = Instant::now() + timeout;
+    pub async fn wait_for_acks(&self, count: u64) -> Result<()> {
+        let mut deadline = Deadline::start();
         while self.attempt_log.acked_count() < count {
-            if Instant::now() > until {
-                bail!(
-                    "{} of {count} messages got 250 in {timeout:?}; refusals: {:#?}",
-                    self.attempt_log.acked_count(),
-                    self.attempt_log.rejection_counts()
-                );
-            }
+            deadline.note_progress(self.attempt_log.acked_count());
+            ensure!(
+                deadline.is_ahead(),
+                "only {} of {count} messages got 250; refusals: {:#?}",
+                self.attempt_log.acked_count(),
+                self.attempt_log.rejection_counts()
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
     /// Waits until every message got 250.
-    pub async fn wait_until_done(&mut self, timeout: Duration) -> Result<()> {
-        self.wait_for_acks(self.load.count, timeout).await?;
+    pub async fn wait_until_done(&mut self) -> Result<()> {
+        self.wait_for_acks(self.load.count).await?;
         self.stop().await;
         Ok(())
     }
@@ -365,7 +364,7 @@ impl SenderTask {
             };
             anyhow::Ok((Some(connection), answer))
         };
-        let result = tokio::time::timeout(SUBMISSION_ATTEMPT_TIMEOUT, attempt).await;
+        let result = tokio::time::timeout(hang_timeout(), attempt).await;
         let (outcome, queued_as, connection) = match result {
             Ok(Ok((connection, Ok(ulid)))) => (SubmissionOutcome::Acked, Some(ulid), connection),
             Ok(Ok((_, Err(refused)))) => (SubmissionOutcome::Refused(refused), None, None),
@@ -445,7 +444,7 @@ impl SmtpClientConnection {
         let command = format!("AUTH PLAIN {response}\r\n");
         self.write.write_all(command.as_bytes()).await?;
         let reply = self.read_reply().await?;
-        anyhow::ensure!(reply.starts_with("235"), "the login failed: {reply}");
+        ensure!(reply.starts_with("235"), "the login failed: {reply}");
         Ok(())
     }
 
@@ -496,7 +495,7 @@ impl SmtpClientConnection {
         loop {
             let mut line = String::new();
             let read = self.read.read_line(&mut line).await?;
-            anyhow::ensure!(read > 0, "the connection ended");
+            ensure!(read > 0, "the connection ended");
             if line.as_bytes().get(3).context("a short reply")? != &b'-' {
                 return Ok(line.trim_end().to_owned());
             }

@@ -21,11 +21,10 @@ use super::net::http_get;
 use super::node::{Process, program};
 use super::partition::{NetworkPartition, QUEUE_NODE_BASE_GID};
 use crate::name_server;
+use crate::wait::{Deadline, hang_timeout};
 pub use api::ApiAccess;
 
 const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
-/// Timeout for a node to become ready. Elections take two seconds, or longer on a loaded machine.
-const NODE_READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Number of consecutive polls that must find the queue empty.
 const EMPTY_QUEUE_POLLS_REQUIRED: usize = 4;
 /// Poll interval while waiting for a condition.
@@ -317,7 +316,7 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
 
     /// Waits until a node's readiness check passes.
     pub async fn wait_until_ready(&mut self, name: &str) -> Result<()> {
-        let until = Instant::now() + NODE_READY_TIMEOUT;
+        let until = Instant::now() + hang_timeout();
         loop {
             self.node_process(name)?.check_running()?;
             let admin = self
@@ -331,7 +330,7 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
             }
             ensure!(
                 Instant::now() < until,
-                "{name} is not ready after {NODE_READY_TIMEOUT:?}: {answer:?}"
+                "{name} does not become ready: {answer:?}"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -370,10 +369,10 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
     }
 
     /// Sends SIGTERM and waits for a clean exit.
-    pub async fn terminate(&mut self, name: &str, timeout: Duration) -> Result<()> {
+    pub async fn terminate(&mut self, name: &str) -> Result<()> {
         let process = self.node_process(name)?;
         process.terminate()?;
-        let status = process.wait_for_exit(timeout).await?;
+        let status = process.wait_for_exit().await?;
         ensure!(
             status.success(),
             "{name} ended with {status}\n{}",
@@ -435,7 +434,7 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
 
     /// Returns the queue node that leads the most shards.
     pub async fn node_leading_most_shards(&self, admin: &QueueClient) -> Result<String> {
-        let until = Instant::now() + NODE_READY_TIMEOUT;
+        let until = Instant::now() + hang_timeout();
         while Instant::now() < until {
             // Wait until every shard has a leader, so that a running election does not skew the
             // count.
@@ -463,7 +462,7 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        bail!("not every shard has a leader after {NODE_READY_TIMEOUT:?}")
+        bail!("not every shard gets a leader")
     }
 
     /// Returns the number of queued messages.
@@ -484,18 +483,17 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
 
     /// Waits until the queue is empty. Items whose connection broke after the final dot would wait
     /// half an hour, so they are retried immediately. Returns how many items were retried.
-    pub async fn wait_until_drained(
-        &mut self,
-        admin: &QueueClient,
-        timeout: Duration,
-    ) -> Result<usize> {
-        let until = Instant::now() + timeout;
+    pub async fn wait_until_drained(&mut self, admin: &QueueClient) -> Result<usize> {
+        let mut deadline = Deadline::start();
         let (mut retried, mut empty) = (0, 0);
         loop {
             self.check_all_running()?;
             // Committed entries are counted only once applied, so a single poll may miss the
             // latest.
             let summary = admin.admin_client().queue_summary(10).await;
+            if let Ok(summary) = &summary {
+                deadline.note_progress(summary.messages);
+            }
             empty = if summary.is_ok_and(|s| s.messages == 0) {
                 empty + 1
             } else {
@@ -527,12 +525,12 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
                         .await;
                 }
             }
-            if Instant::now() > until {
+            if !deadline.is_ahead() {
                 let left = admin
                     .admin_client()
                     .list_queue_items(&ItemFilter::default(), 20)
                     .await;
-                bail!("the queue is not empty after {timeout:?}: {left:#?}");
+                bail!("the queue does not become empty: {left:#?}");
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }

@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 
 use super::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery};
+use crate::queue::wait_until_flushed;
+use crate::wait::hang_timeout;
 
 /// The node whose disk is corrupted.
 pub const DAMAGED_NODE: &str = "queue-2";
 /// The healthy nodes, which keep serving.
 pub const HEALTHY_NODES: [&str; 2] = ["queue-1", "queue-3"];
-/// Timeout for each wait in the disk corruption tests, such as for a node to start, a repair to
-/// finish or the queue to drain.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time to wait until a queue node's state is on disk. The node flushes it every 2 s.
+/// Longer than the 2 s between two flushes of a queue node's state.
 pub const STATE_FLUSH_WAIT: Duration = Duration::from_secs(3);
 /// Phrases that the log must contain when the corrupted node refuses to start: the node's identity
 /// and the remedy.
@@ -28,8 +27,6 @@ pub const STARTUP_REFUSAL_LOG_PHRASES: [&str; 3] = [
 
 /// Interval between polls of the corrupted node's readiness.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for a graceful shutdown.
-const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a cluster with this segment size, queues `load` durably, then stops the node to be
 /// corrupted. One edge runs, and no delivery node.
@@ -46,11 +43,11 @@ pub async fn queue_mail_and_stop_node(
     let mut cluster = Cluster::start_except_prefix(spec, "delivery-").await?;
     cluster
         .admin_client()?
-        .wait_for_topology(WAIT_TIMEOUT)
+        .wait_for_topology(hang_timeout())
         .await?;
     let mut client = LoadGenerator::start(&cluster.edges, load);
-    client.wait_until_done(WAIT_TIMEOUT).await?;
-    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    client.wait_until_done().await?;
+    wait_until_flushed(&cluster.admin_client()?).await;
     stop_damaged_node(&mut cluster).await?;
     Ok((cluster, client))
 }
@@ -67,7 +64,7 @@ pub enum NodeStartOutcome {
 /// Starts the corrupted node and waits until it is ready or has exited.
 pub async fn start_damaged_node(cluster: &mut Cluster) -> Result<NodeStartOutcome> {
     cluster.spawn_node(DAMAGED_NODE)?;
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     loop {
         let process = cluster.node_process(DAMAGED_NODE)?;
         if let Some(status) = process.exit_status()? {
@@ -92,7 +89,7 @@ pub async fn start_damaged_node(cluster: &mut Cluster) -> Result<NodeStartOutcom
 
 /// Stops the corrupted node gracefully.
 pub async fn stop_damaged_node(cluster: &mut Cluster) -> Result<()> {
-    cluster.terminate(DAMAGED_NODE, NODE_SHUTDOWN_TIMEOUT).await
+    cluster.terminate(DAMAGED_NODE).await
 }
 
 /// Returns the tail of the corrupted node's log.
@@ -135,7 +132,7 @@ pub async fn wait_until_repaired(
     from: usize,
     wanted: &BTreeSet<(u32, u64)>,
 ) -> Result<()> {
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + hang_timeout();
     loop {
         let all = cluster.full_log(DAMAGED_NODE)?;
         let done = parse_repaired_entries(all.get(from..).unwrap_or_default());
@@ -159,7 +156,7 @@ pub async fn deliver_and_verify(
 ) -> Result<()> {
     let admin = cluster.admin_client()?;
     cluster.spawn_node("delivery-1")?;
-    cluster.wait_until_drained(&admin, WAIT_TIMEOUT).await?;
+    cluster.wait_until_drained(&admin).await?;
     for client in clients {
         let tally = check_delivery(client, &[sink], &[]);
         println!("{tally}");

@@ -8,12 +8,16 @@ use anyhow::{Result, anyhow, ensure};
 use message::Digest;
 
 use super::client::{LoadGenerator, SubmissionAttempt, SubmissionOutcome};
+use super::pick_by_test_size;
 use super::sink::{FakeNextHop, ReceivedMessage};
 
 /// Window after the next hop's 250 in which killing a delivery node may cause a duplicate. The node
 /// reports the delivery to the queue within 5 ms, plus at most one election, so a duplicate after a
-/// later kill is a bug.
-const DUPLICATE_RISK_WINDOW: Duration = Duration::from_secs(10);
+/// later kill is a bug. A busy machine gets the lifetime of a lease session.
+fn duplicate_risk_window() -> Duration {
+    Duration::from_secs(pick_by_test_size(30, 10))
+}
+
 /// How long after a process is killed its buffered socket data may still be read.
 const SOCKET_DATA_AFTER_KILL_WINDOW: Duration = Duration::from_secs(2);
 
@@ -187,7 +191,7 @@ fn tally_message(
             let excuse = killed.iter().any(|k| {
                 k.hostname == copy.ehlo_name
                     && copy.at <= k.at + SOCKET_DATA_AFTER_KILL_WINDOW
-                    && k.at.saturating_duration_since(copy.at) < DUPLICATE_RISK_WINDOW
+                    && k.at.saturating_duration_since(copy.at) < duplicate_risk_window()
             });
             if excuse {
                 tally.redelivered += 1

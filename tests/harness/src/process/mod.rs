@@ -32,17 +32,9 @@ pub mod partition;
 pub mod records;
 pub mod sink;
 
+pub use crate::wait::pick_by_test_size;
 pub use client::{AttemptLog, LoadGenerator, MailWorkload};
 pub use cluster::{Cluster, ClusterSpec};
 pub use judge::{check_delivery, check_queued_once};
 pub use partition::NetworkPartition;
 pub use sink::{FakeNextHop, FinalDotVerdict, VerdictFn};
-
-/// Returns `full` if `SIZE=full` is set. Otherwise returns `small`, which fits CI's time budget.
-pub fn pick_by_test_size<T>(small: T, full: T) -> T {
-    if std::env::var("SIZE").is_ok_and(|size| size == "full") {
-        full
-    } else {
-        small
-    }
-}

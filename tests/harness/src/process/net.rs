@@ -1,11 +1,11 @@
 //! Loopback listeners and a minimal HTTP client.
 
-use std::time::Duration;
-
 use anyhow::{Result, bail};
 use free_port::free_port;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+
+use crate::wait::hang_timeout;
 
 /// Sends a GET request to a loopback port and returns the raw response.
 pub(super) async fn http_get(port: u16, path: &str) -> Result<String> {
@@ -18,7 +18,7 @@ pub(super) async fn http_get(port: u16, path: &str) -> Result<String> {
         stream.read_to_string(&mut answer).await?;
         Ok(answer)
     };
-    tokio::time::timeout(Duration::from_secs(5), exchange).await?
+    tokio::time::timeout(hang_timeout(), exchange).await?
 }
 
 /// Listens on a free port. Retries if another process takes the port before the bind.

@@ -5,10 +5,12 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::wait::Deadline;
 
 /// Bytes of log tail printed when a test fails.
 const LOG_TAIL_BYTES: u64 = 12_000;
@@ -120,17 +122,13 @@ impl Process {
     }
 
     /// Waits for the process to exit.
-    pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
-        let until = Instant::now() + timeout;
+    pub async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        let deadline = Deadline::start();
         loop {
             if let Some(status) = self.exit_status()? {
                 return Ok(status);
             }
-            ensure!(
-                Instant::now() < until,
-                "{} did not end in {timeout:?}",
-                self.name
-            );
+            ensure!(deadline.is_ahead(), "{} does not end", self.name);
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }

@@ -19,8 +19,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use session::{Session, SessionAction};
 
-/// Read timeout for client connections.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::wait::hang_timeout;
 
 /// The settings that control how the fake OAuth 2.0 mail provider responds.
 #[derive(Clone, Debug)]
@@ -173,7 +172,7 @@ fn spawn_listener(
             std::thread::spawn(move || {
                 // An error ends only this connection.
                 let _ = socket
-                    .set_read_timeout(Some(READ_TIMEOUT))
+                    .set_read_timeout(Some(hang_timeout()))
                     .and_then(|()| serve(socket, &shared));
             });
         }

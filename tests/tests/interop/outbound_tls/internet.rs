@@ -10,14 +10,13 @@ use anyhow::{Context, Result, ensure};
 use harness::child::{Process, program_exists, run};
 use harness::netns::NetworkNamespace;
 use harness::program::start_with_log_file;
+use harness::wait::poll_until;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PublicKeyData,
 };
 
 use super::TlsTestCase;
 use super::situations::{MxCertificateKind, SIGNED_ZONE, TlsaRecordSetup, UNSIGNED_ZONE};
-use crate::MAIL_ARRIVAL_TIMEOUT;
-use crate::world::poll_until;
 
 pub const UNBOUND_IP: &str = "127.0.0.1";
 const KNOT_IP: &str = "127.0.0.2";
@@ -107,9 +106,7 @@ impl IsolatedTestNetwork {
     /// Waits until `address` accepts connections.
     pub fn wait_for_listener(&self, address: &str) -> Result<()> {
         let connects = || std::net::TcpStream::connect(address).is_ok();
-        let wait_for_listener = self
-            .network
-            .run_inside(|| poll_until(MAIL_ARRIVAL_TIMEOUT, connects))?;
+        let wait_for_listener = self.network.run_inside(|| poll_until(connects))?;
         ensure!(
             wait_for_listener,
             "nobody listens at {address}:\n{}",
@@ -271,11 +268,7 @@ impl IsolatedTestNetwork {
         // Wait for the zones, because unbound would cache their absence.
         let log = || fs::read_to_string(self.file_path("knotd.log")).unwrap_or_default();
         let loaded = || log().matches("] loaded, serial").count() == zones.len();
-        ensure!(
-            poll_until(MAIL_ARRIVAL_TIMEOUT, loaded),
-            "knot lacks zones:\n{}",
-            log()
-        );
+        ensure!(poll_until(loaded), "knot lacks zones:\n{}", log());
         self.start_server("unbound", &["-d", "-c", "unbound.conf"])?;
         self.wait_for_listener(&format!("{UNBOUND_IP}:53"))
     }

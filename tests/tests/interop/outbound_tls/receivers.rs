@@ -9,14 +9,14 @@ use harness::child::Process;
 use harness::postfix::Postfix;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
+use harness::wait::poll_until;
 
 use super::TlsTestCase;
 use super::internet::IsolatedTestNetwork;
 use super::senders::{LoggedDeliveryAttempt, SendingMta};
 use super::situations::TlsDeliveryOutcome;
+use crate::exim;
 use crate::next_hops::{MailServerKind, mailbox_config};
-use crate::world::poll_until;
-use crate::{MAIL_ARRIVAL_TIMEOUT, exim};
 
 pub struct ReceivingServers {
     _postfix: Postfix,
@@ -55,9 +55,7 @@ impl ReceivingServers {
             .dir
             .join(format!("{}/mail/{user}/new", case.server.display_name()));
         let message = || fs::read_to_string(fs::read_dir(&new).ok()?.next()?.ok()?.path()).ok();
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-            !attempt.is_delivered || message().is_some()
-        });
+        poll_until(|| !attempt.is_delivered || message().is_some());
         let protocol = message().map(|text| {
             // RFC 3848: the protocol in the receiver's `Received` field, which comes first,
             // shows whether TLS was used.

@@ -9,12 +9,13 @@ use harness::child::{Process, run};
 use harness::postfix::{Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
+use harness::wait::poll_until;
 use serde_json::Value;
 
 use super::TlsTestCase;
 use super::internet::{IsolatedTestNetwork, UNBOUND_IP};
-use crate::world::{poll_until, relay_domain_yaml};
-use crate::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
+use crate::SmtpSession;
+use crate::world::relay_domain_yaml;
 
 /// Default address of `postfix-mta-sts-resolver`.
 const MTA_STS_RESOLVER_ADDRESS: &str = "127.0.0.1:8461";
@@ -123,9 +124,7 @@ impl SendingServers {
     ) -> Result<()> {
         internet.network.run_inside(|| {
             for sender in SendingMta::BOTH {
-                poll_until(MAIL_ARRIVAL_TIMEOUT, || {
-                    SmtpSession::open(sender.listen_address()).is_ok()
-                });
+                poll_until(|| SmtpSession::open(sender.listen_address()).is_ok());
                 let mut dialogue = SmtpSession::open(sender.listen_address())?;
                 dialogue.expect("EHLO client.test", 250)?;
                 for case in cases {
@@ -150,7 +149,7 @@ impl SendingServers {
             SendingMta::Postroad => self.find_attempt_in_postroad_log(&to),
             SendingMta::Postfix => self.find_attempt_in_postfix_log(&to, &case.host),
         };
-        poll_until(MAIL_ARRIVAL_TIMEOUT, || find().is_some());
+        poll_until(|| find().is_some());
         find().with_context(|| format!("mail to {to} was neither delivered nor deferred"))
     }
 

@@ -12,6 +12,7 @@ use events::EventKind::{self, Accepted, Bounced, Deferred, Delivered, Expired, G
 use events::{Event, EventDetail, EventFilter, EventId, ReplayedQueueState};
 use harness::process::{Cluster, ClusterSpec, pick_by_test_size};
 use harness::queue::unix_time_ms;
+use harness::wait::Deadline;
 use message::Ulid;
 use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter, ItemSummary};
@@ -61,10 +62,6 @@ fn domain_with_some_deferrals(number: usize) -> &'static str {
         99 => "waiting.test",
         _ => never_deferred_domain(number),
     }
-}
-
-fn wait_timeout() -> Duration {
-    Duration::from_secs(pick_by_test_size(120, 1_200))
 }
 
 fn resource_yaml(kind: &str, name: &str, spec: &str) -> String {
@@ -121,11 +118,11 @@ async fn write_config_and_start_nodes(
 }
 
 async fn wait_for_acks(sent: &Mutex<SenderStats>, count: usize) -> Result<()> {
-    let began = Instant::now();
+    let mut deadline = Deadline::start();
     while sent.lock().acknowledged.len() < count {
-        let in_time = began.elapsed() < wait_timeout();
+        deadline.note_progress(sent.lock().acknowledged.len() as u64);
         ensure!(
-            in_time,
+            deadline.is_ahead(),
             "fewer than {count} messages got 250: {}",
             sent.lock().last_error
         );
@@ -160,7 +157,7 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
             && item.state == "Waiting"
             && item.due_ms > unix_time_ms()
     };
-    let (began, mut quiet) = (Instant::now(), 0);
+    let (mut deadline, mut quiet) = (Deadline::start(), 0);
     loop {
         let (items, _) = admin
             .admin_client()
@@ -171,9 +168,9 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
         if quiet == IDLE_QUEUE_POLLS_REQUIRED {
             return Ok(waiting.len());
         }
-        let in_time = began.elapsed() < wait_timeout();
+        deadline.note_progress(moving.len() as u64);
         ensure!(
-            in_time,
+            deadline.is_ahead(),
             "{} items do not finish, such as {:?}",
             moving.len(),
             moving.first()

@@ -2,11 +2,12 @@
 //! IPv4.
 
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
+use harness::wait::hang_timeout;
 use hickory_resolver::proto::op::ResponseCode;
 use tokio::net::TcpStream;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::{INSIDE_ENV_VAR, WAIT_TIMEOUT, rerun_in_namespaces};
+use super::{INSIDE_ENV_VAR, rerun_in_namespaces};
 use test_support::fake_dns::{FakeNameServer, code, records};
 
 /// Peer addresses of the queue nodes: a literal, and a name that has only an AAAA record.
@@ -71,7 +72,7 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
             ..MailWorkload::new(1, &["d0.test"])
         };
         let _client = LoadGenerator::start_with_addresses(vec![edge.parse().unwrap()], load);
-        let until = Instant::now() + WAIT_TIMEOUT;
+        let until = Instant::now() + hang_timeout();
         while sink.first_accepted_at(id).is_none() {
             cluster.check_all_running().unwrap();
             assert!(Instant::now() < until, "mail sent to {edge} did not arrive");

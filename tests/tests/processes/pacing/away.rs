@@ -8,7 +8,7 @@ use harness::process::{Cluster, LoadGenerator, MailWorkload, pick_by_test_size};
 use tokio::time::sleep_until;
 
 use super::relay::{self, SHOP_SENDER, mail_load, pacing_field_yaml, provider_limits_yaml};
-use super::{WAIT_TIMEOUT, accepted_message_ids, wait_for_deliveries};
+use super::{accepted_message_ids, wait_for_deliveries};
 use crate::config::describe_output;
 
 const MESSAGE_COUNT: u64 = 600;
@@ -23,8 +23,6 @@ const PROVIDER_REPLY_DELAY: Duration = Duration::from_millis(100);
 /// due again within about two minutes.
 const RETRY_SETTINGS_YAML: &str =
     "retry: {firstSeconds: 30, maxSeconds: 120, delayNoticeAfterHours: 1}";
-/// Delivery timeout after a long outage. A node backs off from a dead host for up to 12.5 minutes.
-const DELIVERY_AFTER_OUTAGE_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Number of seconds after the first connection for which per-second counts are printed.
 const RECOVERY_SECONDS_PRINTED: u32 = 10;
 
@@ -42,7 +40,7 @@ async fn submit_all_messages(cluster: &Cluster) {
         let last = (first + CONCURRENT_SUBMISSIONS).min(MESSAGE_COUNT);
         let clients: Vec<LoadGenerator> = (first..last).map(start).collect();
         for mut client in clients {
-            client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+            client.wait_until_done().await.unwrap();
         }
     }
 }
@@ -105,8 +103,8 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
         &["shop.test"],
     );
     let mut client = LoadGenerator::start(&cluster.edges, own);
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    wait_for_deliveries(shop, 1, WAIT_TIMEOUT).await;
+    client.wait_until_done().await.unwrap();
+    wait_for_deliveries(shop, 1).await;
     println!("away: {MESSAGE_COUNT} messages wait; the provider returns after {outage:?}");
 
     sleep_until((gone + outage).into()).await;
@@ -123,17 +121,9 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
         let output = cluster.run_cli(&retry).await.unwrap();
         assert!(output.status.success(), "{}", describe_output(&output));
     }
-    wait_for_deliveries(
-        big,
-        MESSAGE_COUNT as usize,
-        pick_by_test_size(WAIT_TIMEOUT, DELIVERY_AFTER_OUTAGE_TIMEOUT),
-    )
-    .await;
+    wait_for_deliveries(big, MESSAGE_COUNT as usize).await;
     // Once the queue is empty, no duplicate or notification can follow.
-    cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    cluster.wait_until_drained(&admin).await.unwrap();
 
     let record = big.activity_snapshot();
     print_recovery_stats(&record, back);

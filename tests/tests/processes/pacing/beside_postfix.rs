@@ -17,7 +17,7 @@ use harness::process::node::program;
 use harness::process::{LoadGenerator, MailWorkload};
 
 use super::relay::{SHOP_SENDER, SingleProcessRelay, mail_load};
-use super::{WAIT_TIMEOUT, accepted_message_ids, documented};
+use super::{accepted_message_ids, documented};
 
 /// Default duration, overridden by the environment variable `DEFAULT_TEST_MINUTES`. Exceeds Gmail's
 /// first ten-minute penalty.
@@ -128,8 +128,8 @@ async fn compare_with_postfix(minutes: u32) {
 
     // The comparison is valid only if both systems accepted all the mail and reached every
     // provider.
-    to_postfix.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    to_postroad.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    to_postfix.wait_until_done().await.unwrap();
+    to_postroad.wait_until_done().await.unwrap();
     for (their, our) in theirs.providers.iter().zip(&ours.providers) {
         let name = &our.name;
         assert!(

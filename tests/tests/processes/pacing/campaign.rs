@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use harness::mailbox::{FakeInternet, Provider, ProviderScript};
 use harness::process::client::SubmissionOutcome;
 use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
+use harness::wait::poll_until_ok;
 
 use super::relay::{
     self, BANK_SENDER, NEWS_SENDER, mail_load, pacing_field_yaml, provider_limits_yaml,
 };
-use super::{WAIT_TIMEOUT, format_percentiles, poll_until_ok, wait_for_deliveries};
+use super::{format_percentiles, wait_for_deliveries};
 
 /// The provider's rate limit, in messages per second.
 const PROVIDER_MESSAGES_PER_SECOND: usize = 20;
@@ -53,15 +54,12 @@ async fn individual_messages_overtake_another_tenants_bulk_mail() {
         ..mail_load(NEWS_SENDER, 0..campaign, &[RECIPIENT_DOMAIN])
     };
     let mut client = LoadGenerator::start(&cluster.edges, load);
-    client
-        .wait_until_done(WAIT_TIMEOUT * pick_by_test_size(2, 30))
-        .await
-        .unwrap();
+    client.wait_until_done().await.unwrap();
     println!(
         "campaign: {campaign} messages accepted in {:.1?}",
         begun.elapsed()
     );
-    wait_for_deliveries(provider, 1, WAIT_TIMEOUT).await;
+    wait_for_deliveries(provider, 1).await;
 
     let load = MailWorkload {
         connections: 1,
@@ -73,10 +71,10 @@ async fn individual_messages_overtake_another_tenants_bulk_mail() {
         )
     };
     let mut client = LoadGenerator::start(&cluster.edges, load);
-    let within = PAUSE_BETWEEN_SINGLE_MESSAGES * singles as u32 + WAIT_TIMEOUT;
+
     let mut killed = None;
     if pick_by_test_size(false, true) {
-        client.wait_for_acks(singles * 5 / 6, within).await.unwrap();
+        client.wait_for_acks(singles * 5 / 6).await.unwrap();
         let leader = cluster.node_leading_most_shards(&admin).await.unwrap();
         let control = cluster.control_group_leader_name(&admin).as_ref() == Some(&leader);
         println!(
@@ -91,8 +89,8 @@ async fn individual_messages_overtake_another_tenants_bulk_mail() {
         killed = Some(Instant::now());
         cluster.kill(&leader).unwrap();
     }
-    client.wait_until_done(within).await.unwrap();
-    let arrived = poll_until_ok(WAIT_TIMEOUT, async || {
+    client.wait_until_done().await.unwrap();
+    let arrived = poll_until_ok(async || {
         let arrived = first_arrival_times(provider, campaign);
         match arrived.len() as u64 {
             got if got == singles => Ok(arrived),

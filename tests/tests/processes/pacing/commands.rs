@@ -6,19 +6,18 @@ use std::time::{Duration, Instant};
 
 use harness::mailbox::{FakeInternet, ProviderScript};
 use harness::process::{Cluster, LoadGenerator};
+use harness::wait::poll_until_ok;
 use tokio::time::sleep;
 
 use super::relay::{
     self, BANK_SENDER, NEWS_SENDER, SHOP_SENDER, mail_load, pacing_field_yaml, provider_limits_yaml,
 };
-use super::{WAIT_TIMEOUT, accepted_message_ids, poll_until_ok, wait_for_deliveries};
+use super::{accepted_message_ids, wait_for_deliveries};
 use crate::config::describe_output;
 
 /// Time for a pause to reach the delivery nodes, and for mail that is not held to arrive, on a
 /// loaded machine.
 const PAUSE_PROPAGATION_DELAY: Duration = Duration::from_secs(2);
-/// Timeout for resumed mail. Shorter than any retry interval.
-const DELIVERY_AFTER_RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// The line labels in the output of `postroad why`.
 const WHY_OUTPUT_LABELS: [&str; 6] = [
     "Provider:",
@@ -46,7 +45,7 @@ async fn resume_delivery(cluster: &Cluster, what: &[&str]) {
 /// Submits messages and returns the queue ID of the first.
 async fn submit_messages(cluster: &Cluster, sender: &str, ids: Range<u64>, domain: &str) -> String {
     let mut client = LoadGenerator::start(&cluster.edges, mail_load(sender, ids, &[domain]));
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client.wait_until_done().await.unwrap();
     let mut attempts = client.attempt_log.attempts().into_values().flatten();
     attempts.find_map(|attempt| attempt.queued_as).unwrap()
 }
@@ -63,7 +62,7 @@ fn labeled_line_contains(text: &str, label: &str, words: &str) -> bool {
 /// Runs `postroad why` until its output matches, since mail takes a moment to reach a delivery
 /// node.
 async fn wait_for_explanation(cluster: &Cluster, subject: &str, matches: impl Fn(&str) -> bool) {
-    let text = poll_until_ok(WAIT_TIMEOUT, async || {
+    let text = poll_until_ok(async || {
         let output = cluster.run_cli(&["why", subject]).await.unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.success() && matches(&text) {
@@ -94,7 +93,7 @@ fn explains_the_pause(text: &str, waiting: u64) -> bool {
 
 /// Waits until some delivery node's metrics show the provider `big` as paused, or until none does.
 async fn wait_for_pause_metric(cluster: &Cluster, wanted: bool) {
-    poll_until_ok(WAIT_TIMEOUT, async || {
+    poll_until_ok(async || {
         let mut series: Vec<String> = Vec::new();
         for name in cluster.node_names_with_prefix("delivery-") {
             let metrics = cluster.scrape_metrics(&name).await.unwrap();
@@ -128,16 +127,16 @@ async fn provider_pause_survives_restart_until_resumed() {
     let entries = ["big", "other"].map(|name| provider_limits_yaml(name, "connections: 5"));
     let mut cluster = relay::start_cluster(1, 2, &internet, &pacing_field_yaml(&entries)).await;
     submit_messages(&cluster, SHOP_SENDER, 0..1, "a.big.test").await;
-    wait_for_deliveries(big, 1, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 1).await;
 
     pause_delivery(&cluster, &["big"]).await;
+    wait_for_pause_metric(&cluster, true).await;
     let id = submit_messages(&cluster, SHOP_SENDER, 1..8, "a.big.test").await;
     submit_messages(&cluster, SHOP_SENDER, 100..103, "other.test").await;
-    wait_for_deliveries(other, 3, WAIT_TIMEOUT).await;
+    wait_for_deliveries(other, 3).await;
     for subject in ["a.big.test", id.as_str()] {
         wait_for_explanation(&cluster, subject, |text| explains_the_pause(text, 7)).await;
     }
-    wait_for_pause_metric(&cluster, true).await;
     // Send to a domain that no node has seen yet. The pause of its provider must hold this mail
     // too.
     submit_messages(&cluster, BANK_SENDER, 8..10, "b.big.test").await;
@@ -145,12 +144,12 @@ async fn provider_pause_survives_restart_until_resumed() {
     assert_eq!(accepted_message_ids(big), [0], "mail passed the pause");
 
     for name in cluster.node_names_with_prefix("") {
-        cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
+        cluster.terminate(&name).await.unwrap();
     }
     relay::start_all_nodes(&mut cluster).await;
     submit_messages(&cluster, SHOP_SENDER, 10..12, "a.big.test").await;
     submit_messages(&cluster, SHOP_SENDER, 103..106, "other.test").await;
-    wait_for_deliveries(other, 6, WAIT_TIMEOUT).await;
+    wait_for_deliveries(other, 6).await;
     sleep(PAUSE_PROPAGATION_DELAY).await;
     assert_eq!(
         accepted_message_ids(big),
@@ -160,7 +159,7 @@ async fn provider_pause_survives_restart_until_resumed() {
 
     let begun = Instant::now();
     resume_delivery(&cluster, &["big"]).await;
-    wait_for_deliveries(big, 12, DELIVERY_AFTER_RESUME_TIMEOUT).await;
+    wait_for_deliveries(big, 12).await;
     println!("resume big: all arrived in {:.2?}", begun.elapsed());
     assert_eq!(accepted_message_ids(big), (0..12).collect::<Vec<u64>>());
     wait_for_pause_metric(&cluster, false).await;
@@ -181,7 +180,7 @@ async fn pausing_tenant_or_class_does_not_affect_other_mail() {
         pause_delivery(&cluster, &what).await;
         let id = submit_messages(&cluster, held, middle..end, "plain.test").await;
         submit_messages(&cluster, SHOP_SENDER, first..middle, "plain.test").await;
-        wait_for_deliveries(provider, middle as usize, WAIT_TIMEOUT).await;
+        wait_for_deliveries(provider, middle as usize).await;
         wait_for_explanation(&cluster, &id, |text| {
             labeled_line_contains(text, "Delayed by:", "paused")
         })
@@ -195,7 +194,7 @@ async fn pausing_tenant_or_class_does_not_affect_other_mail() {
 
         let begun = Instant::now();
         resume_delivery(&cluster, &what).await;
-        wait_for_deliveries(provider, end as usize, DELIVERY_AFTER_RESUME_TIMEOUT).await;
+        wait_for_deliveries(provider, end as usize).await;
         println!("resume {what:?}: all arrived in {:.2?}", begun.elapsed());
         assert_eq!(
             accepted_message_ids(provider),
@@ -211,7 +210,7 @@ async fn why_command_names_the_field_that_sets_a_rate_limit() {
     let field = pacing_field_yaml(&[provider_limits_yaml("slow", "messagesPerSecond: 1")]);
     let cluster = relay::start_cluster(1, 2, &internet, &field).await;
     submit_messages(&cluster, SHOP_SENDER, 0..100, "slow.test").await;
-    wait_for_deliveries(&internet.providers[0], 1, WAIT_TIMEOUT).await;
+    wait_for_deliveries(&internet.providers[0], 1).await;
     wait_for_explanation(&cluster, "slow.test", |text| {
         labeled_line_contains(text, "Provider:", "slow")
             && labeled_line_contains(text, "Set by:", "spec.pacing.providers")

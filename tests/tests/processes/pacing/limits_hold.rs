@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use harness::mailbox::{FakeInternet, Provider, ProviderActivity, ProviderScript};
 use harness::process::{Cluster, LoadGenerator, pick_by_test_size};
+use harness::wait::poll_until_ok;
 use tokio::time::{sleep, sleep_until};
 
 use super::relay::{self, SHOP_SENDER, mail_load, pacing_field_yaml, provider_limits_yaml};
-use super::{WAIT_TIMEOUT, format_percentiles, poll_until_ok, wait_for_deliveries};
+use super::{format_percentiles, wait_for_deliveries};
 
 /// The provider's rate limit, in messages per second.
 const PROVIDER_MESSAGES_PER_SECOND: usize = 10;
@@ -22,7 +23,7 @@ const RECIPIENT_DOMAINS: [&str; 4] = ["a.big.test", "b.big.test", "c.big.test", 
 
 /// Kills a delivery node that has a connection to the provider.
 async fn kill_connected_node(cluster: &mut Cluster, provider: &Provider) {
-    let name = poll_until_ok(WAIT_TIMEOUT, async || {
+    let name = poll_until_ok(async || {
         for host in provider.with_activity(ProviderActivity::open_ehlo_names) {
             let name = host.split('.').next().unwrap_or_default();
             if cluster.node_process(name).is_ok() {
@@ -64,7 +65,7 @@ async fn run_limit_scenario(connections: usize, delay: Duration) -> (ProviderAct
         &cluster.edges,
         mail_load(SHOP_SENDER, 0..count, &RECIPIENT_DOMAINS),
     );
-    wait_for_deliveries(provider, 1, WAIT_TIMEOUT).await;
+    wait_for_deliveries(provider, 1).await;
     let first = provider.with_activity(|record| record.accepted[0].at);
     let at_percent = |percent: u32| sleep_until((first + time * percent / 100).into());
 
@@ -73,7 +74,7 @@ async fn run_limit_scenario(connections: usize, delay: Duration) -> (ProviderAct
     kill_connected_node(&mut cluster, provider).await;
 
     at_percent(40).await;
-    let leader = poll_until_ok(WAIT_TIMEOUT, async || {
+    let leader = poll_until_ok(async || {
         let leader = cluster.control_group_leader_name(&admin);
         leader.ok_or_else(|| "the control group has no leader".to_owned())
     })
@@ -91,11 +92,10 @@ async fn run_limit_scenario(connections: usize, delay: Duration) -> (ProviderAct
     wait_for_deliveries(
         provider,
         provider.accepted_message_count() + connections + 1,
-        WAIT_TIMEOUT,
     )
     .await;
     let (record, end) = (provider.activity_snapshot(), Instant::now());
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client.wait_until_done().await.unwrap();
     cluster.check_all_running().unwrap();
 
     let (most, took) = (record.peak_mails_per_second(), end - first);

@@ -5,11 +5,12 @@ use std::time::Instant;
 use harness::child::process_tree_cpu_time;
 use harness::mailbox::{FakeInternet, MxLayout, Provider, ProviderScript};
 use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
+use harness::wait::poll_until_ok;
 
+use super::accepted_message_ids;
 use super::relay::{
     SHOP_SENDER, SingleProcessRelay, mail_load, pacing_field_yaml, provider_limits_yaml,
 };
-use super::{WAIT_TIMEOUT, accepted_message_ids, poll_until_ok};
 
 const PROVIDER_COUNT: usize = 20;
 /// Number of concurrent SMTP sessions that submit the mail. High, so that many appends share one
@@ -43,18 +44,18 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
         domains: (0..count).map(domain).collect(),
         ..mail_load(SHOP_SENDER, 0..count as u64, &[])
     };
-    let (pid, within) = (up.process.pid(), WAIT_TIMEOUT * pick_by_test_size(2, 20));
+    let pid = up.process.pid();
     let (idle_memory, idle_cpu) = (
         up.process.resident_memory_bytes().unwrap(),
         process_tree_cpu_time(&[pid]),
     );
     let begun = Instant::now();
     LoadGenerator::start(&[up.edge], load)
-        .wait_until_done(within)
+        .wait_until_done()
         .await
         .unwrap();
     let accepted = begun.elapsed();
-    poll_until_ok(within, async || {
+    poll_until_ok(async || {
         up.process.check_running().unwrap();
         match providers
             .iter()
@@ -78,7 +79,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
 
     // Stop the relay, so that no duplicate can follow.
     up.process.terminate().unwrap();
-    up.process.wait_for_exit(WAIT_TIMEOUT).await.unwrap();
+    up.process.wait_for_exit().await.unwrap();
     for (number, provider) in providers.iter().enumerate() {
         let (name, record) = (&provider.name, provider.activity_snapshot());
         let sent: Vec<u64> = (number as u64..count as u64)

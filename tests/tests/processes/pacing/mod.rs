@@ -16,34 +16,14 @@ mod relay;
 mod sources;
 mod warm_up;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::mailbox::Provider;
-
-/// Timeout for each wait in the rate-limit tests, such as for mail to be accepted or delivered.
-/// Includes slack for a loaded machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between polls of a condition that a test is waiting for.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Polls until the check succeeds. Panics with the last error on timeout.
-async fn poll_until_ok<T>(
-    timeout: Duration,
-    mut check: impl AsyncFnMut() -> Result<T, String>,
-) -> T {
-    let begun = Instant::now();
-    loop {
-        match check().await {
-            Ok(value) => return value,
-            Err(last) => assert!(begun.elapsed() < timeout, "after {timeout:?}: {last}"),
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
+use harness::wait::poll_until_ok;
 
 /// Waits until a provider has accepted `count` messages.
-async fn wait_for_deliveries(provider: &Provider, count: usize, timeout: Duration) {
-    poll_until_ok(timeout, async || match provider.accepted_message_count() {
+async fn wait_for_deliveries(provider: &Provider, count: usize) {
+    poll_until_ok(async || match provider.accepted_message_count() {
         got if got >= count => Ok(()),
         got => Err(format!("{} has {got} of {count} messages", provider.name)),
     })

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use harness::mailbox::{FakeInternet, ProviderResponse, ProviderScript, SmtpSessionStep};
 use harness::process::{LoadGenerator, MailWorkload};
+use harness::wait::poll_until_ok;
 
 use super::relay::{SHOP_SENDER, SingleProcessRelay, mail_load};
-use super::{WAIT_TIMEOUT, accepted_message_ids, poll_until_ok, wait_for_deliveries};
+use super::{accepted_message_ids, wait_for_deliveries};
 
 const MESSAGE_COUNT: usize = 12;
 /// Window after the first rejection in which rejections are counted. Shorter than the resulting
@@ -43,9 +44,9 @@ async fn relay_backs_off_from_throttling_provider_then_delivers() {
         ..mail_load(SHOP_SENDER, 0..MESSAGE_COUNT as u64, &["busy.test"])
     };
     let mut client = LoadGenerator::start(&[up.edge], load);
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client.wait_until_done().await.unwrap();
 
-    let first = poll_until_ok(WAIT_TIMEOUT, async || {
+    let first = poll_until_ok(async || {
         let first = provider.with_activity(|record| record.refusals.first().map(|(at, _)| *at));
         first.ok_or_else(|| "no message was offered".to_owned())
     })
@@ -62,7 +63,7 @@ async fn relay_backs_off_from_throttling_provider_then_delivers() {
         "{early} refusals in {REJECTION_COUNT_WINDOW:?}"
     );
 
-    wait_for_deliveries(provider, MESSAGE_COUNT, Duration::from_secs(60)).await;
+    wait_for_deliveries(provider, MESSAGE_COUNT).await;
     println!(
         "patience: all had arrived {:.1?} after the provider took mail again",
         (first + THROTTLE_DURATION).elapsed()

@@ -5,10 +5,11 @@ use std::ops::Range;
 
 use harness::mailbox::{FakeInternet, Provider, ProviderScript};
 use harness::process::{Cluster, ClusterSpec, LoadGenerator};
+use harness::wait::poll_until_ok;
 use test_support::fake_dns::{self, FakeNameServer};
 
 use super::relay::{self, BANK_SENDER, NEWS_SENDER, SHOP_SENDER, SingleProcessRelay, mail_load};
-use super::{WAIT_TIMEOUT, poll_until_ok, wait_for_deliveries};
+use super::wait_for_deliveries;
 use crate::config::describe_output;
 
 /// Returns a DeliveryPool whose EHLO name is `NAME.pool.test`, to append to other resources.
@@ -21,7 +22,7 @@ fn pool_yaml(name: &str, field: &str) -> String {
 
 async fn submit(edges: &[u16], sender: &str, ids: Range<u64>) {
     let mut client = LoadGenerator::start(edges, mail_load(sender, ids, &["a.big.test"]));
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client.wait_until_done().await.unwrap();
 }
 
 /// Returns the pool of each accepted message, in the order of the message IDs.
@@ -33,7 +34,7 @@ fn pools_by_message(provider: &Provider) -> Vec<String> {
 }
 
 async fn wait_for_output(cluster: &Cluster, args: &[&str], words: &str) {
-    poll_until_ok(WAIT_TIMEOUT, async || {
+    poll_until_ok(async || {
         let output = cluster.run_cli(args).await.unwrap();
         let found = String::from_utf8_lossy(&output.stdout).contains(words);
         found.then_some(()).ok_or_else(|| describe_output(&output))
@@ -53,7 +54,7 @@ async fn up_sends_each_class_and_tenant_from_its_own_pool() {
     for (n, sender) in (0..).zip([SHOP_SENDER, NEWS_SENDER, BANK_SENDER]) {
         submit(&[relay.edge], sender, 2 * n..2 * n + 2).await;
     }
-    wait_for_deliveries(&internet.providers[0], 6, WAIT_TIMEOUT).await;
+    wait_for_deliveries(&internet.providers[0], 6).await;
     assert_eq!(
         pools_by_message(&internet.providers[0]),
         ["main", "main", "bulk", "bulk", "bank", "bank"]
@@ -101,7 +102,7 @@ async fn mail_waits_for_its_pool_and_queue_nodes_report_listings() {
     submit(&cluster.edges, NEWS_SENDER, 0..1).await;
     submit(&cluster.edges, BANK_SENDER, 1..2).await;
     submit(&cluster.edges, SHOP_SENDER, 2..3).await;
-    wait_for_deliveries(big, 1, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 1).await;
     let unserved = "no DeliveryPool serves class default of tenant bank";
     wait_for_output(&cluster, &["queue", "list"], unserved).await;
     let why = ["why", "a.big.test", "--class", "bulk"];
@@ -110,9 +111,9 @@ async fn mail_waits_for_its_pool_and_queue_nodes_report_listings() {
     // The pool without `serves` takes the unassigned mail. It does not take the mail of the pool
     // `bulk`, even though that pool has no running node.
     relay::write_resources(&cluster.resources_dir(), &resources(""));
-    wait_for_deliveries(big, 2, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 2).await;
     cluster.start_nodes(&["delivery-2".into()]).await.unwrap();
-    wait_for_deliveries(big, 3, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 3).await;
     assert_eq!(pools_by_message(big), ["bulk", "main", "main"]);
 
     // `why` shows a pool's smart host only for the mail that this pool sends.
@@ -129,7 +130,7 @@ async fn mail_waits_for_its_pool_and_queue_nodes_report_listings() {
         "{output}"
     );
 
-    poll_until_ok(WAIT_TIMEOUT, async || {
+    poll_until_ok(async || {
         let metrics = cluster.scrape_metrics("queue-1").await.unwrap();
         let expected = [
             "postroad_block_listed{list=\"bl.test\",subject=\"192.0.2.7\"} 1",

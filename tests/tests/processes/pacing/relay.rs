@@ -8,10 +8,9 @@ use harness::mailbox::{FakeInternet, ProviderScript};
 use harness::process::node::{Process, program};
 use harness::process::{Cluster, ClusterSpec, MailWorkload};
 use harness::program::DISK_BYTES_FLAG_VALUE;
+use harness::wait::poll_until_ok;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
-
-use super::{WAIT_TIMEOUT, poll_until_ok};
 
 /// A sender of the tenant `shop`, class `default`.
 pub const SHOP_SENDER: &str = "orders@shop.test";
@@ -152,7 +151,7 @@ impl SingleProcessRelay {
             "--hostname=relay.test".to_owned(),
         ];
         let mut process = Process::start(program().unwrap(), "up", &args, &log, None).unwrap();
-        poll_until_ok(WAIT_TIMEOUT, async || {
+        poll_until_ok(async || {
             process.check_running().unwrap();
             let connected = TcpStream::connect(("127.0.0.1", edge)).await;
             connected.map_err(|error| format!("postroad up does not listen: {error}"))

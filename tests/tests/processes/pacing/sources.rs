@@ -4,25 +4,26 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use harness::child::{Process, run};
 use harness::mailbox::{FakeInternet, Provider, ProviderResponse, ProviderScript, SmtpSessionStep};
 use harness::netns::NetworkNamespace;
 use harness::process::node::program;
 use harness::process::{Cluster, LoadGenerator};
+use harness::wait::{check_time_limit, poll_until_ok};
 
 use super::relay::{
     self, NEWS_SENDER, SHOP_SENDER, SingleProcessRelay, mail_load, pacing_field_yaml,
     provider_limits_yaml,
 };
-use super::{WAIT_TIMEOUT, accepted_message_ids, poll_until_ok, wait_for_deliveries};
+use super::{accepted_message_ids, wait_for_deliveries};
 use crate::config::describe_output;
 
 const GUIDE: &str = include_str!("../../../../docs/guides/source-addresses.md");
 /// Shorter than the connect timeout and the first retry delay, either of which a delayed message
 /// would wait for.
-const UNDELAYED_TIMEOUT: Duration = Duration::from_secs(25);
+const UNDELAYED_TIME_LIMIT: Duration = Duration::from_secs(25);
 
 fn pool_yaml(name: &str, sources: &str, field: &str) -> String {
     format!(
@@ -34,7 +35,7 @@ fn pool_yaml(name: &str, sources: &str, field: &str) -> String {
 /// Submits messages and returns the queue ID of the first.
 async fn submit(edges: &[u16], sender: &str, ids: Range<u64>, domain: &str) -> String {
     let mut client = LoadGenerator::start(edges, mail_load(sender, ids, &[domain]));
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client.wait_until_done().await.unwrap();
     let mut attempts = client.attempt_log.attempts().into_values().flatten();
     attempts.find_map(|attempt| attempt.queued_as).unwrap()
 }
@@ -52,7 +53,7 @@ fn senders_of(provider: &Provider, ids: Range<u64>) -> Vec<String> {
 /// Runs a command until its output contains `words`.
 async fn wait_for_output(cluster: &Cluster, command: &str, words: &str) {
     let args = Vec::from_iter(command.split(' '));
-    poll_until_ok(WAIT_TIMEOUT, async || {
+    poll_until_ok(async || {
         let output = cluster.run_cli(&args).await.unwrap();
         let text = describe_output(&output);
         let is_found = output.status.success() && text.contains(words);
@@ -83,7 +84,7 @@ async fn limits_and_pauses_apply_to_each_address() {
     )
     .await;
     let id = submit(&cluster.edges, SHOP_SENDER, 0..10, "big.test").await;
-    wait_for_deliveries(big, 10, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 10).await;
     assert_eq!(senders_of(big, 0..10), [two]);
     wait_for_output(&cluster, &format!("trace {id}"), " 127.0.0.82 ").await;
 
@@ -98,11 +99,11 @@ async fn limits_and_pauses_apply_to_each_address() {
     .await;
     assert_eq!(big.accepted_message_count(), 10);
     wait_for_output(&cluster, "resume --source 127.0.0.81", "removed the pause").await;
-    wait_for_deliveries(big, 15, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 15).await;
     assert_eq!(senders_of(big, 10..15), [one]);
 
     submit(&cluster.edges, SHOP_SENDER, 20..26, "slow.test").await;
-    wait_for_deliveries(slow, 2, WAIT_TIMEOUT).await;
+    wait_for_deliveries(slow, 2).await;
     wait_for_output(&cluster, "why slow.test", "Waiting: 4 message(s)").await;
     assert_eq!(senders_of(slow, 20..26), [one, two]);
 }
@@ -125,7 +126,7 @@ async fn resume_ends_the_pause_that_a_provider_requested_for_one_address() {
     let cluster = relay::start_cluster(1, 1, &internet, &format!("{rule}{pool}")).await;
     submit(&cluster.edges, SHOP_SENDER, 0..1, "big.test").await;
     wait_for_output(&cluster, "why big.test", "asked this relay to pause").await;
-    poll_until_ok(WAIT_TIMEOUT, async || {
+    poll_until_ok(async || {
         let metrics = cluster.scrape_metrics("delivery-1").await.unwrap();
         let expected = [
             "postroad_source_address_down{source=\"127.0.0.81\"} 0",
@@ -141,7 +142,7 @@ async fn resume_ends_the_pause_that_a_provider_requested_for_one_address() {
     wait_for_output(&cluster, "resume --source 127.0.0.81", "removed the pause").await;
     submit(&cluster.edges, SHOP_SENDER, 1..2, "big.test").await;
     let big = &internet.providers[0];
-    poll_until_ok(WAIT_TIMEOUT, async || match big.accepted_message_count() {
+    poll_until_ok(async || match big.accepted_message_count() {
         0 => Err("the address is still paused".to_owned()),
         _ => Ok(()),
     })
@@ -233,7 +234,7 @@ async fn send_each_class_from_its_addresses(hosts: &Hosts) {
     for (n, sender) in (0..).zip(senders) {
         submit(&[relay.edge], sender, 30 * n..30 * n + 30, "far.test").await;
     }
-    wait_for_deliveries(far, 90, WAIT_TIMEOUT).await;
+    wait_for_deliveries(far, 90).await;
     assert_eq!(
         senders_of(far, 0..30),
         ["192.0.2.11 out1.test", "192.0.2.12 out2.test"]
@@ -246,11 +247,9 @@ async fn send_each_class_from_its_addresses(hosts: &Hosts) {
 
     // Wait for all connections to close before blocking traffic. An open connection would hang in a
     // transaction until the reply timeout.
-    poll_until_ok(WAIT_TIMEOUT, async || {
-        match far.with_activity(|it| it.open) {
-            0 => Ok(()),
-            open => Err(format!("{open} connections are open")),
-        }
+    poll_until_ok(async || match far.with_activity(|it| it.open) {
+        0 => Ok(()),
+        open => Err(format!("{open} connections are open")),
     })
     .await;
     run_in(
@@ -262,7 +261,14 @@ async fn send_each_class_from_its_addresses(hosts: &Hosts) {
     for (n, sender) in (3..).zip(senders) {
         submit(&[relay.edge], sender, 30 * n..30 * n + 30, "far.test").await;
     }
-    wait_for_deliveries(far, 180, UNDELAYED_TIMEOUT).await;
+    let submitted = Instant::now();
+    wait_for_deliveries(far, 180).await;
+    check_time_limit(
+        "avoiding blocked addresses",
+        submitted.elapsed(),
+        UNDELAYED_TIME_LIMIT,
+    )
+    .unwrap();
     assert_eq!(senders_of(far, 90..120), ["192.0.2.12 out2.test"]);
     assert_eq!(senders_of(far, 120..150), ["203.0.113.10 out3.test"]);
     assert_eq!(senders_of(far, 150..180), ["203.0.113.12 out5.test"]);

@@ -5,11 +5,12 @@ use std::ops::Range;
 
 use harness::mailbox::{FakeInternet, ProviderScript};
 use harness::process::{Cluster, LoadGenerator};
+use harness::wait::poll_until_ok;
 
 use super::relay::{
     self, SHOP_SENDER, SingleProcessRelay, mail_load, pacing_field_yaml, provider_limits_yaml,
 };
-use super::{WAIT_TIMEOUT, accepted_message_ids, poll_until_ok, wait_for_deliveries};
+use super::{accepted_message_ids, wait_for_deliveries};
 use crate::config::describe_output;
 
 const NEW_SOURCE: &str = "{address: 127.0.0.71, hostname: new.test, warmUp: {schedule: [5, 9]}}";
@@ -25,12 +26,12 @@ fn pool_yaml(name: &str, source: &str, field: &str) -> String {
 
 async fn submit(cluster: &Cluster, ids: Range<u64>, domain: &str) {
     let mut client = LoadGenerator::start(&cluster.edges, mail_load(SHOP_SENDER, ids, &[domain]));
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client.wait_until_done().await.unwrap();
 }
 
 /// Runs a command until its output, with single spaces between words, contains all `parts`.
 async fn wait_for_output(cluster: &Cluster, args: &[&str], parts: &[&str]) {
-    poll_until_ok(WAIT_TIMEOUT, async || {
+    poll_until_ok(async || {
         let output = cluster.run_cli(args).await.unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         let text = Vec::from_iter(text.split_whitespace()).join(" ");
@@ -60,16 +61,16 @@ async fn allowance_survives_restart_and_excess_waits_for_another_address() {
     );
     let mut cluster = relay::start_cluster(1, 2, &internet, &resources).await;
     submit(&cluster, 0..12, "big.test").await;
-    wait_for_deliveries(big, 5, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 5).await;
     wait_for_explanation(&cluster, "Waiting: 7 message(s)").await;
 
     for name in cluster.node_names_with_prefix("") {
-        cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
+        cluster.terminate(&name).await.unwrap();
     }
     relay::start_all_nodes(&mut cluster).await;
     submit(&cluster, 12..14, "big.test").await;
     submit(&cluster, 100..103, "plain.test").await;
-    wait_for_deliveries(plain, 3, WAIT_TIMEOUT).await;
+    wait_for_deliveries(plain, 3).await;
     wait_for_explanation(&cluster, "Waiting: 9 message(s)").await;
     let rows = [
         "127.0.0.71 big step 1 of 2 5 5 ",
@@ -102,7 +103,7 @@ async fn allowance_survives_restart_and_excess_waits_for_another_address() {
     let text = std::fs::read_to_string(&path).unwrap();
     let both = format!("{NEW_SOURCE}, {OLD_SOURCE}");
     std::fs::write(&path, text.replace(NEW_SOURCE, &both)).unwrap();
-    wait_for_deliveries(big, 14, WAIT_TIMEOUT).await;
+    wait_for_deliveries(big, 14).await;
     assert_eq!(accepted_message_ids(big), Vec::from_iter(0..14));
     let accepted = big.activity_snapshot().accepted;
     let from_new = accepted.iter().filter(|one| one.ehlo_name == "new.test");
@@ -120,8 +121,8 @@ async fn overflow_pool_takes_only_the_excess() {
     let relay = SingleProcessRelay::start(&internet, &pools.concat()).await;
     let load = mail_load(SHOP_SENDER, 0..12, &["plain.test"]);
     let mut client = LoadGenerator::start(&[relay.edge], load);
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    wait_for_deliveries(provider, 12, WAIT_TIMEOUT).await;
+    client.wait_until_done().await.unwrap();
+    wait_for_deliveries(provider, 12).await;
     assert_eq!(accepted_message_ids(provider), Vec::from_iter(0..12));
     let accepted = provider.activity_snapshot().accepted;
     let count = |name: &str| accepted.iter().filter(|one| one.ehlo_name == name).count();

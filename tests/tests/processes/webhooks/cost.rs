@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use free_port::free_port;
 use harness::process::pick_by_test_size;
+use harness::wait::eventually;
 
 use super::receiver::start_webhook_receiver;
-use super::relay::{WebhookTestRelay, wait_until};
+use super::relay::WebhookTestRelay;
 
 /// Pause after each relay's measurement turn, so that its remaining settles and flushes do not slow
 /// down the next relay's turn.
@@ -82,7 +83,7 @@ async fn mail_throughput_with_a_sink_and_without() {
             tokio::time::sleep(PAUSE_AFTER_TURN).await;
             // Late webhooks must not slow down the next relay's turn.
             let events = 2 * relays[2].next_hop.distinct_message_count() as u64;
-            wait_until("the events", async || {
+            eventually("the events", async || {
                 received.load(Ordering::Relaxed) >= events
             })
             .await;

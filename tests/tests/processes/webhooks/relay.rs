@@ -6,11 +6,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
+use harness::wait::{eventually, hang_timeout};
 use serde_json::Value;
 
 pub const RECIPIENT_DOMAIN: &str = "hooks.test";
-/// Timeout for each wait in the webhook tests. Only a failing test reaches it.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub fn read_webhooks_doc() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/webhooks.md"))
@@ -23,17 +22,6 @@ pub fn webhooks_doc_code_block(section: &str, language: &str) -> String {
     let (_, rest) = page.split_once(&format!("\n## {section}\n")).unwrap();
     let (_, rest) = rest.split_once(&format!("```{language}\n")).unwrap();
     rest.split_once("```").unwrap().0.to_owned()
-}
-
-pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !holds().await {
-        assert!(
-            began.elapsed() < WAIT_TIMEOUT,
-            "timed out waiting for {what}"
-        );
-        tokio::time::sleep(Duration::from_millis(250)).await;
-    }
 }
 
 pub struct WebhookTestRelay {
@@ -93,7 +81,7 @@ impl WebhookTestRelay {
             webhooks_doc_code_block("Add a webhook", "yaml").replace("https://shop.example", url);
         assert!(sink.contains(url));
         self.write_resource_file("sink.yaml", &format!("{sink}  {line}\n"));
-        wait_until("the sink", async || self.webhook_status().await.is_object()).await;
+        eventually("the sink", async || self.webhook_status().await.is_object()).await;
     }
 
     /// Runs a command line; returns its output, or its error text if it fails.
@@ -128,11 +116,14 @@ impl WebhookTestRelay {
             ..MailWorkload::new(count, &[RECIPIENT_DOMAIN])
         };
         LoadGenerator::start(&self.cluster.edges, load)
-            .wait_until_done(WAIT_TIMEOUT)
+            .wait_until_done()
             .await
             .unwrap();
         while (self.next_hop.distinct_message_count() as u64) < first + count {
-            assert!(began.elapsed() < WAIT_TIMEOUT, "the mail was not delivered");
+            assert!(
+                began.elapsed() < hang_timeout(),
+                "the mail was not delivered"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

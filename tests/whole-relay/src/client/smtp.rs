@@ -6,18 +6,19 @@ use std::net::{SocketAddr, TcpStream};
 use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use harness::wait::hang_timeout;
 use socket2::{Domain, Socket, Type};
 
 use super::{Answer, Verdict, compose};
 use crate::plan::{Client, Mail};
-use crate::relay::{ACCOUNT_PASSWORD, PATIENCE, Relay};
+use crate::relay::{ACCOUNT_PASSWORD, Relay};
 
 /// Connects from a loopback address to a port of the relay.
 pub fn connect(from: &str, port: u16) -> Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(from.parse()?, 0).into())?;
     socket.connect(&SocketAddr::from(([127, 0, 0, 1], port)).into())?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(hang_timeout()))?;
     socket.set_tcp_nodelay(true)?;
     Ok(socket.into())
 }

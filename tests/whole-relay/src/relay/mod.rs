@@ -6,14 +6,13 @@ mod secrets;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use free_port::free_port;
 use harness::child::{self, Process};
 use harness::process::node::program;
 use harness::program::{DISK_BYTES_FLAG_VALUE, start_with_log_file};
+use harness::wait::wait_for;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -26,23 +25,6 @@ use clock::Clock;
 use secrets::{Secrets, secrets};
 
 pub use secrets::ACCOUNT_PASSWORD;
-
-/// The deadline of every wait. Only a hang reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(240);
-
-/// Polls until `probe` returns a value.
-pub fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        if let Some(value) = probe()? {
-            return Ok(value);
-        }
-        ensure!(start.elapsed() < PATIENCE, "waited in vain for {what}");
-        thread::sleep(
-            (start.elapsed() / 2).clamp(Duration::from_millis(5), Duration::from_secs(1)),
-        );
-    }
-}
 
 pub struct Relay {
     pub smtp_port: u16,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use harness::wait::wait_for;
 use serde_json::Value;
 
 use super::{EXPIRY, Run};
@@ -12,7 +13,6 @@ use crate::finding::Rule;
 use crate::model::{items, text};
 use crate::names::TENANTS;
 use crate::plan::{Client, Mail, Purpose, Recipient, Way};
-use crate::relay::wait_for;
 
 const HOUR_SECONDS: i64 = 3600;
 /// A jump of 20 seconds ends the delivery node's sessions. One of a minute counts as an outage,

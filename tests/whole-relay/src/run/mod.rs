@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::slice;
 
 use anyhow::Result;
+use harness::wait::wait_for;
 
 use crate::client::{self, Verdict};
 use crate::config::Config;
@@ -17,7 +18,7 @@ use crate::finding::{Finding, Rule};
 use crate::names::BANNED;
 use crate::plan::{self, Mail, Purpose, Step};
 use crate::record::{Record, Stop, Submission};
-use crate::relay::{Relay, wait_for};
+use crate::relay::Relay;
 use crate::world::World;
 
 /// The label of the part in which time passes.

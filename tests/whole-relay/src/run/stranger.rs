@@ -1,6 +1,7 @@
 //! The stranger reads its mail, and tries each address, link and token in other positions.
 
 use anyhow::Result;
+use harness::wait::wait_for;
 
 use super::Run;
 use super::reactions::Reaction;
@@ -12,7 +13,6 @@ use crate::names::{
     POPULAR, STRANGER_DOMAIN, STRANGER_IP, TENANTS, domain_of, is_return_address, split,
 };
 use crate::plan::{Client, Mail, Recipient};
-use crate::relay::wait_for;
 use crate::world::Arrival;
 
 /// Maximum number of received messages that the stranger works through in one step.

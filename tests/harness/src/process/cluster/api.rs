@@ -11,8 +11,9 @@ use free_port::free_port;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use super::{Cluster, DEFAULT_EDGE_POOL, NODE_READY_TIMEOUT, POLL_INTERVAL};
+use super::{Cluster, DEFAULT_EDGE_POOL, POLL_INTERVAL};
 use crate::child::run;
+use crate::wait::hang_timeout;
 
 /// The addresses and credentials of an application that sends through a test cluster.
 #[derive(Clone, Debug)]
@@ -35,7 +36,7 @@ impl ApiAccess {
 
     /// Waits until the edges have opened the declared ports.
     pub async fn wait_until_listening(&self) -> Result<()> {
-        let until = Instant::now() + NODE_READY_TIMEOUT;
+        let until = Instant::now() + hang_timeout();
         for address in self.edges.iter().chain([&self.submission]) {
             while TcpStream::connect(address).await.is_err() {
                 ensure!(Instant::now() < until, "nothing listens on {address}");

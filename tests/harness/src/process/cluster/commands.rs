@@ -1,7 +1,6 @@
 //! Runs CLI commands against the cluster, and fetches the config that each role may see.
 
 use std::process::Output;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rpc::client::{ConfigUpdate, QueueClient};
@@ -10,9 +9,7 @@ use tokio::process::Command;
 
 use super::{Cluster, path_to_string};
 use crate::process::node::program;
-
-/// Timeout after which a command counts as hung.
-const CLI_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::wait::{hang_timeout, wait_flag};
 
 impl Cluster {
     /// Returns an unstarted `run_cli` command with these arguments, authenticated as an
@@ -20,7 +17,7 @@ impl Cluster {
     pub fn cli_command(&self, args: &[&str]) -> Result<Command> {
         let queue: Vec<&str> = self.client_addresses.values().map(String::as_str).collect();
         let mut command = Command::new(program()?);
-        command.args(args).kill_on_drop(true);
+        command.args(args).args(wait_flag(args)).kill_on_drop(true);
         command.env("POSTROAD_QUEUE", queue.join(","));
         command.env("POSTROAD_PKI", path_to_string(&self.pki_dir("admin"))?);
         Ok(command)
@@ -29,7 +26,7 @@ impl Cluster {
     /// Runs [`Self::cli_command`] to completion and returns its output.
     pub async fn run_cli(&self, args: &[&str]) -> Result<Output> {
         let mut command = self.cli_command(args)?;
-        let output = tokio::time::timeout(CLI_COMMAND_TIMEOUT, command.output()).await;
+        let output = tokio::time::timeout(hang_timeout(), command.output()).await;
         Ok(output.with_context(|| format!("postroad {args:?} does not end"))??)
     }
 
@@ -44,6 +41,6 @@ impl Cluster {
         pki::issue_node_certificate(&self.dir.path().join("ca"), role, &name, &pki)?;
         let client: QueueClient = self.queue_client_for_identity(&name)?;
         let mut stream = client.config_client().watch();
-        Ok(tokio::time::timeout(CLI_COMMAND_TIMEOUT, stream.next()).await?)
+        Ok(tokio::time::timeout(hang_timeout(), stream.next()).await?)
     }
 }
