@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use harness::child::{Process, process_tree_cpu_time, program_exists, run};
+use harness::child::{Process, process_tree_cpu_time, run};
+use harness::needs::program_exists;
 use harness::netns::NetworkNamespace;
 use harness::postfix::{self, Postfix};
 use harness::program::{Cluster, start_with_log_file, write_relay_config};

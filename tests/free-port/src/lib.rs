@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use rustix::process::{Resource, getrlimit, setrlimit};
+
 /// The range from which ports are picked. It is below Linux's ephemeral range (32768 and up), so
 /// that no outgoing connection takes a port before a program binds it or while the program
 /// restarts. `postroad up` picks its queue ports above this range.
@@ -42,6 +44,10 @@ pub fn free_port_on(addresses: &[IpAddr]) -> Result<u16> {
 /// The lock is an abstract socket: like a port, it belongs to a network namespace, and the kernel
 /// releases it when the process dies.
 fn reserve(port: u16) -> bool {
+    // Tests that share a process keep more of these sockets than the usual soft limit allows.
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    let _ = setrlimit(Resource::Nofile, limit);
     SocketAddr::from_abstract_name(format!("postroad-test-port-{port}"))
         .and_then(|name| UnixDatagram::bind_addr(&name))
         .map(std::mem::forget)

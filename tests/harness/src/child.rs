@@ -1,7 +1,6 @@
 //! Child processes for tests and benchmarks. They stop on drop, and their CPU time can be measured.
 
 use std::collections::HashMap;
-use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus};
@@ -130,16 +129,6 @@ pub fn run(command: &mut Command) -> Result<String> {
         bail!("{shown}: {}\n{out}{err}", output.status);
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// True when the program is found on PATH or in the folders of system programs, which a user's PATH
-/// often lacks.
-pub fn program_exists(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let system = ["/usr/sbin", "/sbin"].map(Into::into);
-    std::env::split_paths(&path)
-        .chain(system)
-        .any(|dir: std::path::PathBuf| dir.join(OsStr::new(program)).is_file())
 }
 
 /// Returns the user and system CPU time of these processes and all their descendants, including

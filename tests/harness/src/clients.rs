@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 /// Returns the path of the `tests/clients` directory.
 pub fn mail_client_sources_dir() -> PathBuf {
@@ -12,8 +12,8 @@ pub fn mail_client_sources_dir() -> PathBuf {
 }
 
 /// Returns the directory of a language's clients, fetching their libraries on first use. Returns
-/// `None` if `POSTROAD_SKIP_CLIENTS` names the language. `clients` is a language, with `-sdks`
-/// appended for the mail providers' SDKs.
+/// `None` if that fails or `POSTROAD_SKIP_CLIENTS` names the language. `clients` is a language,
+/// with `-sdks` appended for the mail providers' SDKs.
 pub fn fetch_client_libraries(clients: &str) -> Result<Option<PathBuf>> {
     let language = clients.trim_end_matches("-sdks");
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
@@ -27,10 +27,13 @@ pub fn fetch_client_libraries(clients: &str) -> Result<Option<PathBuf>> {
         .arg(clients)
         .stdin(Stdio::null())
         .output()?;
-    ensure!(
-        output.status.success(),
-        "no clients of {language}: {}\nPOSTROAD_SKIP_CLIENTS=\"{language}\" leaves them out",
-        String::from_utf8_lossy(&output.stderr).trim_end()
-    );
+    if !output.status.success() {
+        let error = String::from_utf8_lossy(&output.stderr);
+        test_support::skip(&format!(
+            "needs the clients of {language}, unless POSTROAD_SKIP_CLIENTS names it: {}",
+            error.trim_end()
+        ));
+        return Ok(None);
+    }
     Ok(Some(String::from_utf8(output.stdout)?.trim_end().into()))
 }

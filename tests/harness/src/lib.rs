@@ -6,6 +6,7 @@ pub mod deliver;
 pub mod kubernetes;
 pub mod mailbox;
 pub mod name_server;
+pub mod needs;
 pub mod netns;
 pub mod postfix;
 pub mod process;

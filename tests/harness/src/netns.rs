@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::child::run;
+use crate::needs::{can_use, has_programs, has_root};
 
 /// Counter that makes namespace names unique within this process.
 static NEXT_NAMESPACE_NUMBER: AtomicU32 = AtomicU32::new(0);
@@ -22,6 +23,13 @@ pub struct NetworkNamespace {
 }
 
 impl NetworkNamespace {
+    /// Returns whether this machine can create one. If not, the caller must skip its test.
+    pub fn is_possible() -> bool {
+        has_root()
+            && has_programs(&["ip", "nsenter", "unshare"])
+            && can_use("network namespaces", NetworkNamespace::new())
+    }
+
     /// Creates a namespace. Requires root.
     ///
     /// # Errors

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::child::{Process, program_exists, run};
+use crate::child::{Process, run};
+use crate::needs::{can_use, has_root, program_exists};
 use crate::wait::hang_timeout;
 
 /// Perl script that writes a password to the Cyrus SASL database, so that no SASL tool is needed.
@@ -59,6 +60,11 @@ impl PostfixConfig {
         self.main.push((name.to_owned(), value.to_owned()));
         self
     }
+}
+
+/// Returns whether this machine can run a Postfix. If not, the caller must skip its test.
+pub fn has_postfix() -> bool {
+    has_root() && can_use("Postfix", check_installed())
 }
 
 /// Checks that Postfix's programs are installed.

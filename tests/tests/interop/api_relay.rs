@@ -152,7 +152,7 @@ pub fn python() -> String {
     std::env::var("PYTHON").unwrap_or_else(|_| "python3".into())
 }
 
-/// Runs a test with a new relay, unless interop tests are skipped.
+/// Runs a test with a new relay, unless the machine lacks what it needs.
 pub fn with_api_relay(test: impl FnOnce(&ApiRelay) -> Result<()>) {
     with_relay(RESOURCES_YAML, |relay| {
         let outcome = ApiRelay::start(relay).and_then(|api| test(&api));

@@ -5,6 +5,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
+use harness::needs::has_programs;
 use harness::queue::free_address;
 use harness::wait::poll_until;
 use parking_lot::Mutex;
@@ -33,6 +34,9 @@ fn resource(kind: &str, name: &str, spec: &str) -> String {
 
 #[test]
 fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
+    if !has_programs(&["openssl"]) {
+        return Ok(());
+    }
     let (dir, edge, next_hops) = (tempfile::tempdir()?, free_address()?, NextHops::new()?);
     let write_secret = |name: &str, file: &str, content: &[u8]| {
         let secret = dir.path().join("files/secrets").join(name);

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::postfix::{self, Postfix};
+use harness::needs::has_programs;
+use harness::postfix::{Postfix, has_postfix};
 use harness::queue::free_address;
 use harness::wait::poll_until;
 use serde_json::{Map, json};
@@ -49,7 +50,9 @@ sys.stdout.buffer.write(b"".join(dkim.arc_sign(message, b"rsa", b"list.test", ke
 #[test]
 #[ignore = "needs knot, mailauth and dkimpy"]
 fn forwarded_mail_passes_spf_and_arc_and_its_bounce_reaches_the_sender() -> Result<()> {
-    postfix::check_installed()?;
+    if !(has_postfix() && has_programs(&["knotd", "node", "openssl"])) {
+        return Ok(());
+    }
     // The relay forwards for list.test, whose SPF record allows it. That of the sender does not.
     let site = DnsTestEnv::start(&[("far.shop", "v=spf1 ip4:192.0.2.1 ~all")])?;
     let dir = tempfile::tempdir_in("/var/tmp")?;

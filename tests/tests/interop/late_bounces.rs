@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use harness::child::run;
-use harness::postfix::{self, Postfix};
+use harness::postfix::{Postfix, has_postfix};
 use harness::process::node::program;
 use harness::queue::free_address;
 use harness::wait::poll_until;
@@ -17,11 +17,10 @@ use super::world::{relay_domain_yaml, start_postroad_up};
 
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
-    if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
+    if !has_postfix() {
         return Ok(());
     }
-    postfix::check_installed()?;
+
     let dir = tempfile::tempdir_in("/var/tmp")?;
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
     let at = |name: &str| dir.path().join(name);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, program_exists};
+use harness::child::Process;
 use harness::postfix::{Postfix, PostfixConfig};
 use harness::program::start_with_log_file;
 
@@ -106,10 +106,6 @@ impl NextHopServer {
                 ServerProcess::Postfix(Postfix::start(dir, &setup, |name| Command::new(name))?)
             }
             MailServerKind::Aiosmtpd | MailServerKind::AiosmtpdUtf8 => {
-                ensure!(
-                    program_exists("aiosmtpd"),
-                    "aiosmtpd is missing; install it, on Debian with: apt-get install python3-aiosmtpd"
-                );
                 let mut command = Command::new("aiosmtpd");
                 command
                     .args(["--nosetuid", "--listen", &address, "--size", "33554432"])
@@ -190,8 +186,7 @@ pub fn mailbox_config(
 ) -> Result<PostfixConfig> {
     let mail = dir.join("mail");
     fs::create_dir_all(&mail)?;
-    chown(&mail, Some(NOBODY_UID), Some(NOBODY_UID))
-        .context("the tests with Postfix need root; POSTROAD_SKIP_INTEROP=1 leaves them out")?;
+    chown(&mail, Some(NOBODY_UID), Some(NOBODY_UID)).context("the tests with Postfix need root")?;
     let table = dir.join("users");
     fs::write(&table, users)?;
     let nobody = format!("static:{NOBODY_UID}");

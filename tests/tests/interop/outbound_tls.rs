@@ -15,6 +15,8 @@ mod senders;
 mod situations;
 
 use anyhow::{Context, Result, ensure};
+use harness::needs::has_programs;
+use harness::netns::NetworkNamespace;
 
 use super::next_hops::MailServerKind;
 use internet::IsolatedTestNetwork;
@@ -77,6 +79,16 @@ fn expected_posttls_finger_result(situation: &TlsScenario) -> &'static str {
 }
 
 fn compare_postroad_with_postfix(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
+    let programs = [
+        "knotd",
+        "unbound",
+        "posttls-finger",
+        "mta-sts-daemon",
+        "python3",
+    ];
+    if !(NetworkNamespace::is_possible() && has_programs(&programs)) {
+        return Ok(());
+    }
     let cases = TlsTestCase::for_each_server(situations);
     let internet = IsolatedTestNetwork::start(&cases)?;
     let receivers = ReceivingServers::start(&internet, &cases)?;

@@ -17,7 +17,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::postfix::{self, Postfix, PostfixConfig};
+use harness::postfix::{Postfix, PostfixConfig, has_postfix};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
@@ -238,11 +238,10 @@ fn describe(transaction: &Transaction, message: &Value) -> Vec<String> {
 }
 
 fn compare(name: &str) -> Result<()> {
-    if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
+    if !has_postfix() {
         return Ok(());
     }
-    postfix::check_installed()?;
+
     let comparison = Comparison::load(name)?;
     let with_postfix = comparison.run_postfix()?;
     let report = comparison.import()?;

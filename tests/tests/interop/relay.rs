@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
+use harness::needs::has_programs;
 use harness::netns::NetworkNamespace;
 use harness::process::node::program;
 use harness::program::start_with_log_file;
@@ -174,10 +175,10 @@ impl Relay {
     }
 }
 
-/// Runs a test with a new relay, unless interop tests are skipped.
+/// Runs a test with a new relay, unless the machine lacks what it needs.
 pub fn with_relay(resources: &str, test: impl FnOnce(&mut Relay) -> Result<()>) {
-    if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
+    let clients = ["curl", "msmtp", "python3", "swaks"];
+    if !(NetworkNamespace::is_possible() && has_programs(&clients)) {
         return;
     }
     if let Err(error) = Relay::new(resources).and_then(|mut relay| test(&mut relay)) {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
+use harness::needs::has_programs;
 use harness::process::client::SubmissionOutcome;
 use harness::process::node::program;
 use harness::process::sink::ReceivedMessage;
@@ -20,6 +21,7 @@ use tempfile::TempDir;
 
 use super::site::DnsTestEnv;
 
+const PROGRAMS: [&str; 3] = ["knotd", "openssl", "rspamd"];
 /// The header field that rspamd adds to a message whose score reaches `add_header`.
 const SPAM_HEADER: &[u8] = b"X-Spam: Yes\r\n";
 /// Attempts in each phase (before, during and after the outage): several for each of the ten
@@ -228,6 +230,9 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_defer_clients_try_again_and_nothing_passes_unscanned() -> Result<()> {
+    if !has_programs(&PROGRAMS) {
+        return Ok(());
+    }
     let counts = run_rspamd_outage_test("Defer")?;
     ensure!(counts.deferred > 0 && counts.unmarked == 0, "{counts:?}");
     Ok(())
@@ -236,6 +241,9 @@ fn under_defer_clients_try_again_and_nothing_passes_unscanned() -> Result<()> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_accept_mail_passes_unscanned() -> Result<()> {
+    if !has_programs(&PROGRAMS) {
+        return Ok(());
+    }
     let counts = run_rspamd_outage_test("Accept")?;
     ensure!(counts.deferred == 0 && counts.unmarked > 0, "{counts:?}");
     Ok(())
@@ -244,6 +252,9 @@ fn under_accept_mail_passes_unscanned() -> Result<()> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_hold_unscanned_mail_waits_until_it_is_released() -> Result<()> {
+    if !has_programs(&PROGRAMS) {
+        return Ok(());
+    }
     let counts = run_rspamd_outage_test("Hold")?;
     let held = counts.unmarked > 0 && counts.released == counts.unmarked;
     ensure!(counts.deferred == 0 && held, "{counts:?}");

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
-use harness::postfix::{self, Postfix};
+use harness::needs::has_programs;
+use harness::postfix::{self, Postfix, has_postfix};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
@@ -38,7 +39,6 @@ struct PostfixSmartHost {
 
 impl PostfixSmartHost {
     fn start(dir: &Path, password: &str) -> Result<PostfixSmartHost> {
-        postfix::check_installed()?;
         // Debian's Postfix reads its SASL config from `etc/sasl`, regardless of its settings.
         let sasl = dir.join("etc/sasl");
         fs::create_dir_all(&sasl)?;
@@ -223,8 +223,7 @@ impl SmartHostEnv {
 }
 
 fn with_smart_host(test: impl FnOnce(&SmartHostEnv) -> Result<()>) {
-    if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
+    if !(has_postfix() && has_programs(&["perl"])) {
         return;
     }
     let outcome = SmartHostEnv::start().and_then(|world| {

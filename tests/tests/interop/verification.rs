@@ -7,6 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use harness::needs::has_programs;
+use harness::postfix::has_postfix;
 use harness::queue::free_address;
 use harness::wait::poll_until;
 
@@ -41,8 +43,7 @@ pub fn auth_results_fields(message: &[u8]) -> Vec<String> {
 
 #[test]
 fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
-    if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
+    if !(has_postfix() && has_programs(&["aiosmtpd", "knotd", "openssl", "swaks"])) {
         return Ok(());
     }
     let key = DkimTestKey::new("origin.test")?;

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
+use harness::needs::has_programs;
 use serde_json::{Map, Value, json};
 
 use super::signatures::DkimTestKey;
@@ -156,6 +157,9 @@ fn results_for_auth_method<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
 #[test]
 #[ignore = "needs knot, mailauth, dkimpy and libopendmarc"]
 fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
+    if !has_programs(&["knotd", "node", "openssl"]) {
+        return Ok(());
+    }
     let key = DkimTestKey::new("shop.test")?;
     let site = DnsTestEnv::start(&[
         ("s._domainkey.shop", &key.txt_record),

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::child::{Process, run};
-use harness::postfix::{self, Postfix, PostfixConfig};
+use harness::postfix::{Postfix, PostfixConfig};
 use harness::process::node::program;
 use harness::program::start_with_log_file;
 use harness::queue::free_address;
@@ -51,10 +51,8 @@ impl TestEnv {
     /// Starts all servers and waits until they listen.
     ///
     /// # Errors
-    /// Fails if a server does not start, Postfix is missing, or the user is not root.
+    /// Fails if a server does not start.
     pub fn start(spec: TestEnvOptions) -> Result<TestEnv> {
-        postfix::check_installed()
-            .context("POSTROAD_SKIP_INTEROP=1 leaves out the tests with Postfix")?;
         // Use `/var/tmp` instead of the build directory, which Postfix's unprivileged processes
         // often cannot enter.
         let dir = tempfile::Builder::new()

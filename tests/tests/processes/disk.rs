@@ -1,5 +1,5 @@
 //! Full-disk tests. Each queue node has its own small file system, which needs root and loop
-//! devices. The tests fail without them; `POSTROAD_SKIP_DISKS=1` skips them.
+//! devices.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::child::run;
-use harness::process::disk::{SmallDisk, should_run_disk_tests};
+use harness::process::disk::{SmallDisk, has_small_disks};
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     pick_by_test_size,
@@ -81,7 +81,7 @@ async fn describe_disk_usage(admin: &QueueClient) -> BTreeMap<u64, String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_queue_replies_452_and_recovers_when_drained() {
-    if !should_run_disk_tests() {
+    if !has_small_disks() {
         return;
     }
     let sink = FakeNextHop::start().await.unwrap();
@@ -205,7 +205,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn externally_filled_disks_recover_without_loss() {
-    if !should_run_disk_tests() {
+    if !has_small_disks() {
         return;
     }
     let sink = FakeNextHop::start().await.unwrap();
@@ -300,7 +300,7 @@ async fn move_metadata_tables(cluster: &mut Cluster, node: &str, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_failure() {
-    if !should_run_disk_tests() {
+    if !has_small_disks() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

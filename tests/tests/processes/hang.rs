@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use harness::process::{
-    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
-    pick_by_test_size,
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, NetworkPartition,
+    check_delivery, pick_by_test_size,
 };
 use harness::wait::{check_time_limit, eventually, hang_timeout};
 
@@ -103,6 +103,9 @@ async fn paused_and_resumed_leader_loses_no_mail() {
 /// reach all three. The majority keeps serving, and no acknowledged mail is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_cut_off_with_its_clients_loses_nothing() {
+    if !NetworkPartition::is_possible() {
+        return;
+    }
     let sink = FakeNextHop::start().await.unwrap();
     let spec = ClusterSpec {
         partitionable: true,

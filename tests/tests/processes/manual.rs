@@ -5,11 +5,12 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use harness::child::run;
+use harness::needs::{can_use, has_programs, has_root};
 use harness::process::node::program;
 use harness::wait::hang_timeout;
 
-/// Environment variable that skips tests whose requirements this machine lacks.
-const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
+const NAMESPACE_FLAGS: &str = "--mount --net --pid --fork --mount-proc --kill-child";
 const HTTP_GUIDE: &str = "docs/guides/http-api.md";
 /// Script prelude for the sandbox, which has loopback networking only, no other processes and a
 /// private `/etc`.
@@ -46,14 +47,25 @@ fn shell_blocks(page: &str, section: &str) -> Vec<String> {
     blocks
 }
 
-fn run_in_sandbox(lines: &str) -> String {
-    if !rustix::process::geteuid().is_root() {
-        assert!(
-            std::env::var_os(SKIP_ENV_VAR).is_some(),
-            "this test needs root; {SKIP_ENV_VAR}=1 leaves it out"
-        );
-        eprintln!("skipped: needs root");
-        return String::new();
+/// Returns the output of a script, or `None` if the test is skipped.
+fn run_in_sandbox(lines: &str) -> Option<String> {
+    let programs = [
+        "bash",
+        "curl",
+        "ip",
+        "openssl",
+        "postconf",
+        "pytest-3",
+        "smtp-sink",
+        "swaks",
+    ];
+    let unshare = || {
+        run(Command::new("unshare")
+            .args(NAMESPACE_FLAGS.split(' '))
+            .arg("true"))
+    };
+    if !(has_root() && has_programs(&programs) && can_use("namespaces", unshare())) {
+        return None;
     }
     let folder = tempfile::tempdir().unwrap();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -79,13 +91,8 @@ fn run_in_sandbox(lines: &str) -> String {
     let log = folder.path().join("log");
     let output = fs::File::create(&log).unwrap();
     let status = Command::new("unshare")
+        .args(NAMESPACE_FLAGS.split(' '))
         .args([
-            "--mount",
-            "--net",
-            "--pid",
-            "--fork",
-            "--mount-proc",
-            "--kill-child",
             "timeout",
             &(2 * hang_timeout()).as_secs().to_string(),
             "bash",
@@ -102,7 +109,7 @@ fn run_in_sandbox(lines: &str) -> String {
         .unwrap();
     let log = fs::read_to_string(log).unwrap();
     assert!(status.success(), "{lines}\n{log}");
-    log
+    Some(log)
 }
 
 #[test]
@@ -114,6 +121,7 @@ fn the_readme_catches_a_message() {
          until_it_answers grep ^Mail lines\ncat lines\n",
         start.trim_end()
     ));
+    let Some(log) = log else { return };
     assert!(log.contains("-> bob@example.com  A test message"), "{log}");
 }
 
@@ -122,10 +130,11 @@ fn the_rewriting_guide_shows_the_real_output_of_check() {
     let page = "docs/guides/rewriting.md";
     let command = shell_blocks(page, "See what would happen to a message").concat();
     let log = run_in_sandbox(&command);
+    let Some(log) = log else { return };
     let guide = include_str!("../../../docs/guides/rewriting.md");
-    // The log is empty only if the sandbox is unavailable.
+
     let is_shown = guide.contains(&format!("```text\n{log}```"));
-    assert!(log.is_empty() || is_shown, "{log}");
+    assert!(is_shown, "{log}");
 }
 
 #[test]
@@ -145,6 +154,7 @@ fn the_readme_runs_a_relay_and_sends_through_it() {
          drained() {{ postroad queue summary | tee summary | grep '^0 messages'; }}\nuntil_it_answers drained\n",
         start.trim_end()
     ));
+    let Some(log) = log else { return };
     assert!(
         log.contains("queued as") && log.contains("retry: 0 item(s)"),
         "{log}"
@@ -171,6 +181,7 @@ fn the_examples_for_pytest_and_ci_pass() {
     let log = run_in_sandbox(&format!(
         "cat >test_mail.py <<'PYTHON'\n{test}PYTHON\npytest-3 test_mail.py\n{job}"
     ));
+    let Some(log) = log else { return };
     assert!(log.contains("1 passed"), "{log}");
 }
 
@@ -190,6 +201,7 @@ fn the_complete_configuration_accepts_a_message() {
          {} >lines &\nuntil_up_is_ready\n{send}",
         start.trim_end()
     ));
+    let Some(log) = log else { return };
     assert!(log.contains("queued as"), "{log}");
     assert!(!log.contains("postroad: warning"), "{log}");
 }
@@ -204,6 +216,7 @@ fn mail_sent_by_mistake_is_dropped_and_other_mail_stays() {
          until_it_answers sh -c 'test $(postroad log --result deferred | wc -l) = 2'\n\
          {steps}echo remaining; postroad queue list\n"
     ));
+    let Some(log) = log else { return };
     let (_, remaining) = log.split_once("remaining\n").unwrap_or_default();
     let has_sender = |sender| remaining.contains(sender);
     assert!(has_sender("alice@") && !has_sender("shop@"), "{log}");
@@ -242,6 +255,7 @@ fn password_client_relays_through_oauth_only_provider() {
         start.trim_end(),
         with_generated_password(send)
     ));
+    let Some(log) = log else { return };
     assert!(log.contains("orders@example.com"), "{log}");
 }
 
@@ -253,6 +267,7 @@ fn a_cluster_of_processes_starts_as_the_manual_says() {
         "\nuntil_it_answers postroad status\npostroad status",
     );
     let log = run_in_sandbox(&processes);
+    let Some(log) = log else { return };
     for node in ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"] {
         assert!(log.contains(node), "{log}");
     }
@@ -326,6 +341,7 @@ fn run_http_examples(setup: &str) {
         "{setup}until_it_answers curl --fail $URL/v1/openapi.json\n\
          {send}{send}{raw}{batch}{cancel}{suppress}"
     ));
+    let Some(log) = log else { return };
     for expected in [
         r#""duplicate":true"#,
         r#""field":"/messages/1/to""#,
@@ -333,8 +349,7 @@ fn run_http_examples(setup: &str) {
         r#""status":"cancelled""#,
         r#""suppressions":[{"address":"bob@example.org""#,
     ] {
-        let was_skipped = log.is_empty();
-        assert!(was_skipped || log.contains(expected), "{expected}\n{log}");
+        assert!(log.contains(expected), "{expected}\n{log}");
     }
 }
 
@@ -383,7 +398,8 @@ touch -d yesterday postfix/*
 ";
     let blocks = shell_blocks("docs/guides/move-from-postfix.md", "Import");
     let output = run_in_sandbox(&format!("{postfix}{}", blocks.concat()));
+    let Some(output) = output else { return };
     let is_routed =
         output.contains("root@relay.shop.example") && output.contains("provider.example");
-    assert!(output.is_empty() || is_routed, "{output}");
+    assert!(is_routed, "{output}");
 }

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use harness::child::run;
+use harness::needs::can_use;
 use harness::process::node::{Process, program};
 use harness::process::{FakeNextHop, LoadGenerator, MailWorkload};
 use harness::wait::hang_timeout;
@@ -18,8 +20,6 @@ use test_support::fake_dns::{FakeNameServer, code, records};
 /// Environment variable set for the test process inside the namespaces. Its value is a temporary
 /// directory.
 const INSIDE_ENV_VAR: &str = "POSTROAD_TEST_INSIDE";
-/// Environment variable that skips tests whose requirements this machine lacks.
-const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 /// Script that brings up loopback, mounts `resolv.conf` and reruns the test.
 const NAMESPACE_SETUP_SCRIPT: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
 /// The `resolv.conf` of a pod in the namespace `mail`.
@@ -35,13 +35,11 @@ fn rerun_in_namespaces(test: &str) {
     };
     let mut possible = Command::new("unshare");
     namespaces(&mut possible);
-    let output = possible.arg("true").output();
-    if !output.as_ref().is_ok_and(|output| output.status.success()) {
-        assert!(
-            std::env::var_os(SKIP_ENV_VAR).is_some(),
-            "this test needs root or user namespaces; {SKIP_ENV_VAR}=1 leaves it out: {output:?}"
-        );
-        eprintln!("skipped: no namespaces here");
+    let probe = "ip link set lo up && mount --bind /etc/resolv.conf /etc/resolv.conf";
+    if !can_use(
+        "root or user namespaces",
+        run(possible.args(["sh", "-c", probe])),
+    ) {
         return;
     }
     let folder = tempfile::tempdir().unwrap();

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use collector::FakeCollector;
 use harness::child::{Process, run};
+use harness::needs::has_programs;
 use harness::process::api::{ApiConnection, ApiRequest};
 use harness::process::client::SmtpClientConnection;
 use harness::process::cluster::ApiAccess;
@@ -247,6 +248,9 @@ async fn the_collectors_own_receiver_gets_the_traces() {
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
     if skipped.split_whitespace().any(|language| language == "go") {
         return eprintln!("skipped: needs Go (POSTROAD_SKIP_CLIENTS)");
+    }
+    if !has_programs(&["go"]) {
+        return;
     }
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("otlp-receiver/build");
     let program = run(&mut Command::new(build)).unwrap();

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use events::EventFilter;
 use free_port::free_port;
 use harness::clients::fetch_client_libraries;
+use harness::needs::has_programs;
 use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
 use harness::wait::{eventually, hang_timeout};
 use serde_json::{Value, json};
@@ -23,11 +24,18 @@ use tokio::time::sleep;
 use receiver::{
     ReceivedWebhookRequests, WebhookRequest, generate_tls_certificate, start_webhook_receiver,
 };
-use relay::{RECIPIENT_DOMAIN, WebhookTestRelay, read_webhooks_doc, webhooks_doc_code_block};
+use relay::{
+    RECIPIENT_DOMAIN, SETUP_PROGRAMS, WebhookTestRelay, read_webhooks_doc, webhooks_doc_code_block,
+};
 
 /// Checks a webhook request's signature with the manual's Python and Node.js code. Both libraries
 /// must accept it if `valid` is true, and reject it otherwise.
 fn assert_signature_validity(secret: &str, request: &WebhookRequest, valid: bool) {
+    if std::env::var_os("POSTROAD_TEST_STRICT").is_none() {
+        return test_support::skip(
+            "checking signatures downloads libraries; set POSTROAD_TEST_STRICT",
+        );
+    }
     let python = webhooks_doc_code_block("Verify requests", "python")
         + "import json, sys\nprint(json.dumps(verified_events(*json.loads(sys.argv[1]))))";
     let node = webhooks_doc_code_block("Verify requests", "js")
@@ -69,6 +77,9 @@ fn assert_all_fields_documented(value: &Value, page: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
+    if !has_programs(&SETUP_PROGRAMS) {
+        return;
+    }
     let relay = WebhookTestRelay::start(1, 1, 1).await;
     let (port, inbox, (pem, tls)) = (
         free_port().unwrap(),
@@ -140,6 +151,9 @@ async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
+    if !has_programs(&SETUP_PROGRAMS) {
+        return;
+    }
     let commands = webhooks_doc_code_block("Commands", "sh");
     let [list, test, letters, redeliver, replay] = commands.lines().collect::<Vec<_>>()[..] else {
         panic!("the page has other commands");
@@ -251,6 +265,9 @@ fn group_events_by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
 /// killed nodes. With `SIZE=full` the receiver is down for ten minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
+    if !has_programs(&SETUP_PROGRAMS) {
+        return;
+    }
     let mut relay = WebhookTestRelay::start(3, 2, 4).await;
     let admin = relay.cluster.admin_client().unwrap();
     admin.wait_for_topology(hang_timeout()).await.unwrap();

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use harness::needs::has_programs;
+
 use crate::world::TestEnv;
 
 fn run_for_stdout(command: &mut Command) -> String {
@@ -17,6 +19,9 @@ fn the_version_names_the_commit() {
     let text = run_for_stdout(&mut TestEnv::new(0).postroad_command(&["--version"]));
     let version = concat!("postroad ", env!("CARGO_PKG_VERSION"), " (");
     let commit = text.strip_prefix(version).unwrap().strip_suffix(")\n");
+    if commit == Some("unknown commit") {
+        return test_support::skip("needs a Git checkout");
+    }
     // Check only that the hash names a commit, because HEAD may have moved since the build.
     let kind = run_for_stdout(Command::new("git").args(["cat-file", "-t", commit.unwrap()]));
     assert_eq!(kind, "commit\n");
@@ -24,6 +29,9 @@ fn the_version_names_the_commit() {
 
 #[test]
 fn bash_completes_a_subcommand() {
+    if !has_programs(&["bash"]) {
+        return;
+    }
     let env = TestEnv::new(0);
     let script = env.dir.path().join("completions");
     let text = run_for_stdout(&mut env.postroad_command(&["completions", "bash"]));

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use harness::needs::has_programs;
 
 use crate::world::{MockSmtpServer, TestEnv};
 
@@ -134,6 +135,9 @@ fn assert_account_and_suppressions(release: u32, env: &TestEnv) {
 /// port.
 #[test]
 fn data_of_each_release_opens_without_loss() {
+    if !has_programs(&["tar", "gzip"]) {
+        return;
+    }
     let sink = MockSmtpServer::with_listener(TcpListener::bind(NEXT_HOP_ADDRESS).unwrap());
     for release in [1, 2, 3] {
         assert_opens_without_loss(release, "up-stopped", "d1", &sink);

@@ -5,6 +5,7 @@ use std::fs;
 use std::net::TcpStream;
 
 use free_port::free_port;
+use harness::needs::has_programs;
 use harness::wait::wait_until;
 use serde_json::{Value, json};
 
@@ -106,6 +107,9 @@ impl Release {
 
 #[test]
 fn keys_scheduled_mail_and_spool_of_release_3_still_work() {
+    if !has_programs(&["tar", "gzip"]) {
+        return;
+    }
     let release = Release::unpack();
     let dir = release.env.dir.path();
     fs::rename(dir.join("conf"), release.env.resource_dir()).unwrap();
@@ -130,6 +134,9 @@ fn keys_scheduled_mail_and_spool_of_release_3_still_work() {
 
 #[test]
 fn a_backup_of_release_3_restores() {
+    if !has_programs(&["tar", "gzip"]) {
+        return;
+    }
     let release = Release::unpack();
     fs::remove_dir_all(release.env.data_dir()).unwrap();
     let backup = release.env.dir.path().join("backup.tar.gz");

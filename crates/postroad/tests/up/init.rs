@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
+use harness::needs::has_programs;
 use harness::wait::hang_timeout;
 
 use crate::private_ca::write_loopback_certificate;
@@ -144,6 +145,9 @@ fn init_configures_dkim_and_an_authenticated_smart_host() {
 
 #[test]
 fn on_a_terminal_init_asks_until_each_answer_is_valid() {
+    if !has_programs(&["script", "stty", "timeout"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut child = spawn_in_terminal("\"$PROGRAM\" init", dir.path());
     let mut screen = String::new();
@@ -181,6 +185,9 @@ fn on_a_terminal_init_asks_until_each_answer_is_valid() {
 
 #[test]
 fn ctrl_c_at_the_password_prompt_turns_echo_on_again() {
+    if !has_programs(&["script", "stty", "timeout"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     // The trap lets the shell outlive the signal and show the terminal's settings.
     let shell = "trap : INT; \"$PROGRAM\" init; stty -a";

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, SystemTime};
 
+use harness::needs::has_programs;
 use harness::wait::{wait_for_text, wait_until};
 
 use crate::reports::RECIPIENT_REJECTING_CONFIG;
@@ -217,6 +218,9 @@ fn local_addresses_get_the_default_domain_and_an_invalid_one_stops_only_itself()
 
 #[test]
 fn files_that_sendmail_did_not_write_are_never_sent() {
+    if !has_programs(&["mkfifo"]) {
+        return;
+    }
     let machine = Machine::new();
     machine.succeed("sendmail -f ann bob", "Subject: linked\n");
     let (file, incoming) = (&machine.spool_files()[0], machine.spool.join("incoming"));

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use harness::needs::has_programs;
 use harness::wait::wait_until;
 
 use crate::releases::verified_message_id;
@@ -36,6 +37,9 @@ fn assert_all_arrive(sink: &MockSmtpServer, id: fn(&[u8]) -> String) {
 
 #[test]
 fn version_4_data_opens_without_loss() {
+    if !has_programs(&["tar", "gzip"]) {
+        return;
+    }
     let (ours, theirs, sender) = (
         MockSmtpServer::start(),
         MockSmtpServer::start(),

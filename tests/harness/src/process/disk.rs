@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+
+use crate::child::run;
+use crate::needs::{can_use, has_programs, has_root};
 
 /// A small loop-mounted ext4 file system, unmounted on drop.
 pub struct SmallDisk {
@@ -21,8 +24,8 @@ impl SmallDisk {
         // Reserve no blocks for root. The tests run as root and would otherwise never see a full
         // disk.
         let (image, at) = (path(&image)?, path(&mount)?);
-        run_program("mkfs.ext4", &["-q", "-F", "-m", "0", image])?;
-        run_program("mount", &["-o", "loop", image, at])?;
+        run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0", image]))?;
+        run(Command::new("mount").args(["-o", "loop", image, at]))?;
         Ok(SmallDisk { mount })
     }
 
@@ -52,40 +55,15 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Returns whether small-disk tests should run. `POSTROAD_SKIP_DISKS=1` skips them.
-///
-/// # Panics
-/// Panics if they are enabled but mounting fails, so that they cannot pass without running.
-pub fn should_run_disk_tests() -> bool {
-    if std::env::var_os("POSTROAD_SKIP_DISKS").is_some() {
-        eprintln!("skipped: POSTROAD_SKIP_DISKS is set");
-        return false;
-    }
-    let tried = tempfile::tempdir()
-        .map_err(anyhow::Error::from)
-        .and_then(|dir| SmallDisk::mount(dir.path(), "probe", 8).map(drop));
-    if let Err(error) = tried {
-        panic!(
-            "small disks need root, loop devices and mkfs.ext4 (e2fsprogs); POSTROAD_SKIP_DISKS=1 leaves these tests out: \
-             {error:#}"
-        );
-    }
-    true
+/// Returns whether this machine can mount a small disk. If not, the caller must skip its test.
+pub fn has_small_disks() -> bool {
+    let mount = || {
+        let dir = tempfile::tempdir()?;
+        SmallDisk::mount(dir.path(), "probe", 8).map(drop)
+    };
+    has_root() && has_programs(&["chattr"]) && can_use("mkfs.ext4 and loop devices", mount())
 }
 
 fn path(path: &Path) -> Result<&str> {
     path.to_str().context("paths of tests are UTF-8")
-}
-
-fn run_program(program: &str, args: &[&str]) -> Result<()> {
-    let output = Command::new(program)
-        .args(args)
-        .output()
-        .with_context(|| format!("running {program}"))?;
-    ensure!(
-        output.status.success(),
-        "{program} {args:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(())
 }

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::needs::{can_use, has_programs, has_root};
+
 /// Base GID for queue nodes, normally unused on the host.
 pub const QUEUE_NODE_BASE_GID: u32 = 54_000;
 
@@ -20,6 +22,11 @@ pub struct NetworkPartition {
 }
 
 impl NetworkPartition {
+    /// Returns whether this machine can filter packets. If not, the caller must skip its test.
+    pub fn is_possible() -> bool {
+        has_root() && has_programs(&["setpriv"]) && can_use("nft", apply_nft_rules("list tables\n"))
+    }
+
     /// Drops all traffic between the node with GID `group` and peer port `port`, and the nodes on
     /// ports `others`. Requires root and nftables.
     ///

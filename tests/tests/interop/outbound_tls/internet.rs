@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, program_exists, run};
+use harness::child::{Process, run};
 use harness::netns::NetworkNamespace;
 use harness::program::start_with_log_file;
 use harness::wait::poll_until;
@@ -21,14 +21,6 @@ use super::situations::{MxCertificateKind, SIGNED_ZONE, TlsaRecordSetup, UNSIGNE
 pub const UNBOUND_IP: &str = "127.0.0.1";
 const KNOT_IP: &str = "127.0.0.2";
 const MTA_STS_POLICY_HOST_IP: &str = "192.168.0.1";
-/// Programs, and the Debian packages that have them.
-const REQUIRED_PROGRAMS: [(&str, &str); 5] = [
-    ("knotd", "knot"),
-    ("unbound", "unbound"),
-    ("posttls-finger", "postfix"),
-    ("mta-sts-daemon", "postfix-mta-sts-resolver"),
-    ("python3", "python3"),
-];
 /// An HTTPS server that serves the policy file named after the request's `Host`.
 const POLICY_SERVER_SCRIPT: &str = r#"
 import http.server, ssl, sys
@@ -54,12 +46,6 @@ pub struct IsolatedTestNetwork {
 
 impl IsolatedTestNetwork {
     pub fn start(cases: &[TlsTestCase]) -> Result<IsolatedTestNetwork> {
-        for (program, package) in REQUIRED_PROGRAMS {
-            ensure!(
-                program_exists(program),
-                "{program} is missing; install it, on Debian with: apt-get install {package}"
-            );
-        }
         let dir = tempfile::tempdir_in("/var/tmp")?;
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
         let mut internet = IsolatedTestNetwork {

@@ -1,6 +1,7 @@
 //! A cluster whose nodes know each other by IPv6 only, on a host where `[::]` alone would exclude
 //! IPv4.
 
+use harness::needs::can_use;
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
 use harness::wait::hang_timeout;
 use hickory_resolver::proto::op::ResponseCode;
@@ -54,7 +55,10 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
     }
     // Make `[::]` sockets IPv6-only by default. The setting affects only this test's network
     // namespace.
-    std::fs::write("/proc/sys/net/ipv6/bindv6only", "1").unwrap();
+    let setting = std::fs::write("/proc/sys/net/ipv6/bindv6only", "1");
+    if !can_use("IPv6", setting.map_err(Into::into)) {
+        return;
+    }
     let _names = FakeNameServer::start_on_port(53, |question, _| match question {
         "six.test AAAA" => records(&["six.test AAAA ::1"]),
         "six.test A" => records(&[]),

@@ -150,7 +150,9 @@ fn refusals_for_each_delivered_message() {
     let minutes: u32 = std::env::var("MINUTES").map_or(DEFAULT_TEST_MINUTES, |text| {
         text.parse().expect("MINUTES is a whole number")
     });
-    postfix::check_installed().unwrap();
+    if !(postfix::has_postfix() && NetworkNamespace::is_possible()) {
+        return;
+    }
     // Build before entering the namespace, because the build may need the network.
     program().unwrap();
     let namespace = NetworkNamespace::new().unwrap();

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use harness::child::{Process, run};
 use harness::mailbox::{FakeInternet, Provider, ProviderResponse, ProviderScript, SmtpSessionStep};
+use harness::needs::has_programs;
 use harness::netns::NetworkNamespace;
 use harness::process::node::program;
 use harness::process::{Cluster, LoadGenerator};
@@ -278,6 +279,9 @@ async fn send_each_class_from_its_addresses(hosts: &Hosts) {
 #[test]
 #[ignore = "needs root, haproxy and microsocks"]
 fn receivers_see_each_class_from_its_own_addresses() {
+    if !(NetworkNamespace::is_possible() && has_programs(&["haproxy", "microsocks", "nft"])) {
+        return;
+    }
     // Build before entering the namespace, because the build may need the network.
     program().unwrap();
     let hosts = Hosts::new();

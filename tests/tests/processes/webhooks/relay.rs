@@ -9,6 +9,8 @@ use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWor
 use harness::wait::{eventually, hang_timeout};
 use serde_json::Value;
 
+/// The programs with which the manual creates the webhook's secret.
+pub const SETUP_PROGRAMS: [&str; 2] = ["bash", "openssl"];
 pub const RECIPIENT_DOMAIN: &str = "hooks.test";
 
 pub fn read_webhooks_doc() -> String {
