@@ -12,13 +12,13 @@ use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use harness::child;
-use harness::program::Cluster;
 use harness::queue;
 use rpc::client::{AppendResult, ClientConfig, QueueClient};
 use rpc::{NodeTls, Role};
 use serde_json::{Value, json};
 
 use crate::bare::{self, ThroughputAndCpu, WorkloadParams};
+use crate::cluster::Cluster;
 use crate::report::{MarkdownTable, median};
 use crate::{Common, KeepRunningFlag, machine};
 

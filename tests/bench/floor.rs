@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use harness::child::Process;
+use harness::child::{Process, start_with_log_file};
 use harness::netns::NetworkNamespace;
-use harness::program::start_with_log_file;
 use serde_json::Value;
 
 use crate::load::{SMTP_SINK_PORT, SYSTEM_UNDER_TEST_ADDRESS};

@@ -5,15 +5,14 @@ mod week;
 
 use std::collections::HashSet;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Instant;
 
 use ::history::HistoryStore;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use harness::child::{self, Process};
-use harness::program::{DISK_BYTES_FLAG_VALUE, start_with_log_file};
+use harness::name_server::nxdomain_server_address;
+use harness::relay::Relay;
 use serde_json::{Value, json};
 
 use self::week::{CHECKED_REPORT_COLUMNS, ExpectedTotals};
@@ -23,8 +22,6 @@ use crate::{KeepRunningFlag, machine};
 const CHECKED_REPORT_ROWS: usize = 1_000;
 /// The design budget for the size of one message history event on disk, in bytes.
 const EVENT_BYTES_BUDGET: u64 = 80;
-/// Timeout for `postroad up` to start.
-const RELAY_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How much history, and where.
 #[derive(Clone, Debug, Args)]
@@ -43,90 +40,43 @@ pub struct Options {
     postroad: Option<PathBuf>,
 }
 
-/// The path of the `postroad` binary under test and of its data directory.
-struct RelayInstallation {
-    program: PathBuf,
-    data: PathBuf,
+/// Creates the data directory. `postroad up` has no flag for the number of shards, so its queue
+/// is created a second time.
+fn init_data_dir(relay: &Relay, shards: u32) -> Result<()> {
+    relay.start_without_files(&[])?.stop()?;
+    let path = relay.data_dir().join("up.json");
+    let mut installation: Value = serde_json::from_slice(&fs::read(&path)?)?;
+    installation["shards"] = shards.into();
+    fs::write(path, installation.to_string())?;
+    for name in ["queue-1", "delivery"] {
+        fs::remove_dir_all(relay.data_dir().join(name))?;
+    }
+    relay.start_without_files(&[])?.stop()?;
+    Ok(())
 }
 
-impl RelayInstallation {
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.program);
-        // Clear the environment, because the caller's variables may point to another cluster.
-        command
-            .env_clear()
-            .env("POSTROAD_DATA", &self.data)
-            .args(arguments);
-        command
-    }
-
-    /// Starts `postroad up` and waits until it is ready.
-    fn start_relay(&self, logs: &Path) -> Result<Process> {
-        let listen = format!("127.0.0.1:{}", free_port::free_port()?);
-        let mut command = self.command(&["up", "--listen", &listen, "--admin-listen", "off"]);
-        command.args([
-            "--hostname",
-            "postroad.test",
-            "--disk-bytes",
-            DISK_BYTES_FLAG_VALUE,
-        ]);
-        let (mut process, begun) = (
-            start_with_log_file(logs, "up", &mut command)?,
-            Instant::now(),
-        );
-        loop {
-            let running = process.try_wait()?.is_none();
-            let log = fs::read_to_string(logs.join("up.log"))?;
-            if log.contains("postroad accepts") {
-                return Ok(process);
-            }
-            ensure!(
-                running && begun.elapsed() < RELAY_START_TIMEOUT,
-                "postroad up did not start:\n{log}"
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-
-    /// Creates the data directory. `start_relay` has no flag for the number of shards, so its queue
-    /// is created a second time.
-    fn init_data_dir(&self, logs: &Path, shards: u32) -> Result<()> {
-        self.start_relay(logs)?.stop()?;
-        let path = self.data.join("up.json");
-        let mut installation: Value = serde_json::from_slice(&fs::read(&path)?)?;
-        installation["shards"] = shards.into();
-        fs::write(path, installation.to_string())?;
-        for name in ["queue-1", "delivery"] {
-            fs::remove_dir_all(self.data.join(name))?;
-        }
-        self.start_relay(logs)?.stop()?;
-        Ok(())
-    }
-
-    /// Runs a command and returns its output. Updates `slowest` with its duration in seconds.
-    fn run_timed(&self, arguments: &[&str], slowest: &mut f64) -> Result<String> {
-        let begun = Instant::now();
-        let output = child::run(&mut self.command(arguments))?;
-        *slowest = slowest.max(begun.elapsed().as_secs_f64());
-        Ok(output)
-    }
+/// Runs a command and returns its output. Updates `slowest` with its duration in seconds.
+fn run_timed(relay: &Relay, arguments: &[&str], slowest: &mut f64) -> Result<String> {
+    let begun = Instant::now();
+    let output = relay.run(arguments)?;
+    *slowest = slowest.max(begun.elapsed().as_secs_f64());
+    Ok(output)
 }
 
 /// Runs the benchmark and prints the results.
 pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
     let machine = machine::print_machine_info(&options.dir)?;
-    let dir = tempfile::tempdir_in(&options.dir)?;
+
     let program = match &options.postroad {
         Some(path) => std::path::absolute(path)?,
-        None => harness::process::node::program()?.to_owned(),
+        None => harness::program::program()?.to_owned(),
     };
-    let relay = RelayInstallation {
-        program,
-        data: dir.path().join("data"),
-    };
-    relay.init_data_dir(dir.path(), options.shards)?;
+    let mut relay = Relay::new_in(&options.dir, &program, &nxdomain_server_address())?;
+    relay.clear_env();
+    relay.flags.insert("--hostname", "postroad.test".into());
+    init_data_dir(&relay, options.shards)?;
 
-    let directory = relay.data.join("queue-1/history");
+    let directory = relay.data_dir().join("queue-1/history");
     fs::remove_dir_all(&directory)?;
     println!("writing {} messages", options.messages);
     let store = HistoryStore::open(&directory)?;
@@ -144,9 +94,9 @@ pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
     );
 
     let begun = Instant::now();
-    let process = relay.start_relay(dir.path())?;
+    let process = relay.start_without_files(&[])?;
     let start_seconds = begun.elapsed().as_secs_f64();
-    let rss_idle = proc_status_memory_bytes(&process, "VmRSS:")?;
+    let rss_idle = process.resident_memory_bytes()?;
     let (mut traces, mut report, top) = ([0.0; 3], 0.0, CHECKED_REPORT_ROWS.to_string());
     for mail in &week.samples {
         let id = mail.id.to_string();
@@ -156,7 +106,7 @@ pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
             &["trace", "--to", &mail.recipient, "--since", "7d"],
         ];
         for (arguments, slowest) in ways.into_iter().zip(&mut traces) {
-            let output = relay.run_timed(arguments, slowest)?;
+            let output = run_timed(&relay, arguments, slowest)?;
             let end = if mail.bounced { "bounced" } else { "delivered" };
             let complete = [id.as_str(), "accepted", end]
                 .iter()
@@ -170,7 +120,7 @@ pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
             "report", "--by", "domain", "--since", "7d", "--top", &top, "-o", "json",
         ];
         check_report(
-            &serde_json::from_str(&relay.run_timed(&arguments, &mut report)?)?,
+            &serde_json::from_str(&run_timed(&relay, &arguments, &mut report)?)?,
             &week,
         )?;
     }
@@ -179,7 +129,7 @@ pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
         "events": written.events, "octets_per_event": bytes_per_event, "octets_planned": EVENT_BYTES_BUDGET,
         "domains": week.domains.len(), "equal_rows": CHECKED_REPORT_ROWS.min(week.domains.len()), "start_seconds": start_seconds,
         "slowest_seconds": {"trace_id": traces[0], "trace_message_id": traces[1], "trace_to": traces[2], "report": report},
-        "rss_idle": rss_idle, "rss_after": proc_status_memory_bytes(&process, "VmRSS:")?, "rss_peak": proc_status_memory_bytes(&process, "VmHWM:")?,
+        "rss_idle": rss_idle, "rss_after": process.resident_memory_bytes()?, "rss_peak": process.peak_resident_memory_bytes()?,
     });
     println!("{all}");
     Ok(())
@@ -212,13 +162,4 @@ fn check_report(report: &Value, week: &ExpectedTotals) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Returns a memory field of the process's status, in bytes.
-fn proc_status_memory_bytes(process: &Process, field: &str) -> Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
-    let kib = status
-        .lines()
-        .find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
-    Ok(kib.context("postroad up has ended")?.parse::<u64>()? * 1024)
 }

@@ -15,8 +15,8 @@ use harness::child::process_tree_cpu_time;
 use harness::process::api::{ApiConnection, ApiRequest};
 use harness::process::client::{EdgeConnection, SmtpClientConnection};
 use harness::process::cluster::ApiAccess;
-use harness::process::node::program;
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, FinalDotVerdict};
+use harness::program::program;
 
 use crate::compare::{MEASUREMENT_PAIR_COUNT, confidence_interval};
 use crate::report::{MarkdownTable, median};

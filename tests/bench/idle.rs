@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use harness::child;
 use harness::netns::NetworkNamespace;
-use harness::program::{Cluster, write_relay_config};
 
+use crate::cluster::{Cluster, write_relay_config};
 use crate::load::{LoadDriver, SMTP_SINK_PORT, SYSTEM_UNDER_TEST_ADDRESS, SmtpSinkProcess};
 use crate::systems::FIRST_QUEUE_PORT;
 use crate::{Common, KeepRunningFlag, machine};

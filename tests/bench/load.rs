@@ -102,7 +102,7 @@ impl SmtpSinkProcess {
 
 impl Drop for SmtpSinkProcess {
     fn drop(&mut self) {
-        let _ = self.process.stop();
+        self.process.end();
         if let Some(reader) = self.reader.take() {
             let _ = reader.join();
         }

@@ -35,6 +35,7 @@ use clap::{Args, Parser, Subcommand};
 
 mod append;
 mod bare;
+mod cluster;
 mod compare;
 mod console;
 mod failover;
@@ -135,7 +136,7 @@ impl Common {
             Some(path) => path
                 .canonicalize()
                 .with_context(|| format!("there is no {}", path.display())),
-            None => Ok(harness::process::node::program()?.to_owned()),
+            None => Ok(harness::program::program()?.to_owned()),
         }
     }
 }

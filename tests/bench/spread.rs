@@ -7,11 +7,11 @@
 
 use anyhow::Result;
 use clap::Args;
-use harness::program::Cluster;
 use serde_json::{Value, json};
 
 use crate::append::measure_appends;
 use crate::bare::ThroughputAndCpu;
+use crate::cluster::Cluster;
 use crate::report::{MarkdownTable, median};
 use crate::{Common, KeepRunningFlag, machine};
 

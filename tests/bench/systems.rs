@@ -8,11 +8,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use harness::child::Process;
+use harness::child::{Process, start_with_log_file};
 use harness::netns::NetworkNamespace;
 use harness::postfix::{Postfix, PostfixConfig};
-use harness::program::{Cluster, DISK_BYTES_FLAG_VALUE, start_with_log_file, write_relay_config};
+use harness::program::DISK_BYTES_FLAG_VALUE;
 
+use crate::cluster::{Cluster, write_relay_config};
 use crate::floor;
 use crate::load::{SMTP_SINK_PORT, SYSTEM_UNDER_TEST_ADDRESS};
 

@@ -14,8 +14,7 @@ mod clients;
 mod conversion;
 #[path = "interop/cost.rs"]
 mod cost;
-#[path = "interop/dialogue.rs"]
-mod dialogue;
+
 #[path = "interop/exim.rs"]
 mod exim;
 #[path = "interop/forms.rs"]
@@ -60,9 +59,9 @@ mod verifiers;
 mod world;
 
 use anyhow::{Context, Result, ensure};
-use dialogue::SmtpSession;
 use harness::needs::has_programs;
 use harness::postfix::has_postfix;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 use report::Dsn;
 use world::{TestEnv, TestEnvOptions};
@@ -284,10 +283,11 @@ fn greylisted_message_is_deferred_and_delivered_on_retry() {
         )?;
         ensure!(
             poll_until(|| world
-                .run_queue_command(&["list", "--state", "waiting", "-o", "json"])
+                .relay
+                .run(&["queue", "list", "--state", "waiting", "-o", "json"])
                 .is_ok_and(|list| list.contains("Greylisted"))),
             "it does not wait for its next attempt with Postfix's words: {:?}",
-            world.run_queue_command(&["list", "-o", "json"])
+            world.relay.run(&["queue", "list", "-o", "json"])
         );
         ensure!(
             world.message_count("alice") == 0,
@@ -300,12 +300,15 @@ fn greylisted_message_is_deferred_and_delivered_on_retry() {
             poll_until(|| world.next_hop_log().matches(": disconnect from").count() >= 2),
             "an idle connection stays open"
         );
-        world.run_queue_command(&["retry", "--recipient", "grey@example.com", "--yes"])?;
+        world
+            .relay
+            .run(&["queue", "retry", "--recipient", "grey@example.com", "--yes"])?;
         let got = world.wait_for_messages("alice", 1)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         ensure!(
             poll_until(|| world
-                .run_queue_command(&["list"])
+                .relay
+                .run(&["queue", "list"])
                 .is_ok_and(|list| !list.contains("grey@"))),
             "it is still in the queue"
         );

@@ -92,19 +92,19 @@ fn assert_list_truncation_flag(env: &TestEnv) {
 fn message_arrives_unchanged_and_shutdown_is_graceful() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     env.send_message(MESSAGE);
     assert_eq!(
         strip_trace_headers(&sink.next_message(), "Subject:"),
         lf_to_crlf(MESSAGE)
     );
 
-    assert!(env.http_get("/readyz").starts_with("HTTP/1.1 200"));
+    assert!(env.http_get("/readyz").unwrap().is_success());
     for metric in [
         "postroad_accepted_messages_total{outcome=\"queued\"} 1",
         "postroad_node_certificate_expiry_timestamp_seconds{certificate=\"ca\"}",
     ] {
-        assert!(env.http_get("/metrics").contains(metric), "{metric}");
+        assert!(env.metrics().contains(metric), "{metric}");
     }
     let status = || {
         let out = env.run_postroad(&["status", "-o", "json"]);
@@ -123,7 +123,7 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
     };
     wait_until(|| flushed(&status()));
 
-    assert!(up.stop().success());
+    up.stop().unwrap();
     // The exit code tells scripts that the relay is not running.
     assert_eq!(env.run_postroad(&["status"]).status.code(), Some(3));
 }
@@ -133,7 +133,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     // The port is reserved, but nothing listens on it yet.
     let port = free_port::free_port().unwrap();
     let env = TestEnv::new(port);
-    let up = env.start_relay(&["--replicas", "3"]);
+    let up = env.start(&["--replicas", "3"]).unwrap();
     env.send_message(MESSAGE);
     let waits = |state: &str| {
         let out = env.run_postroad(&["queue", "summary", "-o", "json"]);
@@ -142,7 +142,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     };
     wait_until(|| waits("waiting") > 0);
     let counted = || {
-        let all = env.http_get("/metrics");
+        let all = env.metrics();
         let lines = all.lines();
         let of_groups = lines.filter(|line| line.starts_with("postroad_queue_messages_count{"));
         let counts = of_groups.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
@@ -157,7 +157,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
 
     let sink =
         MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     assert_eq!(waits("messages"), 1);
     assert!(
         env.run_postroad(&["queue", "retry", "--all"])
@@ -170,7 +170,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     );
     wait_until(|| waits("messages") == 0);
     assert!(sink.is_silent_for(Duration::from_millis(300)));
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 /// Starts a mock server that replies to MAIL with `line`, and returns its port.
@@ -196,7 +196,7 @@ fn start_rejecting_server(line: &'static str) -> u16 {
 #[test]
 fn next_hop_530_defers_mail_and_queue_list_shows_reply() {
     let env = TestEnv::new(start_rejecting_server("530 5.7.0 Authentication required"));
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     env.send_message(b"Subject: password\n\nNo umlaut.\n");
     let listed = || String::from_utf8(env.run_postroad(&["queue", "list"]).stdout).unwrap();
     let listed = wait_for_text(listed, |text| {
@@ -204,6 +204,6 @@ fn next_hop_530_defers_mail_and_queue_list_shows_reply() {
     });
     assert!(listed.contains("b@example.com"));
     let counted = "postroad_setup_refusals_total{code=\"530\"} 1";
-    assert!(env.http_get("/metrics").contains(counted));
-    assert!(up.stop().success());
+    assert!(env.metrics().contains(counted));
+    up.stop().unwrap();
 }

@@ -10,11 +10,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use harness::child::{Process, process_tree_cpu_time, run};
+use harness::child::{Process, process_tree_cpu_time, run, start_with_log_file};
 use harness::needs::program_exists;
 use harness::netns::NetworkNamespace;
 use harness::postfix::{self, Postfix};
-use harness::program::{Cluster, start_with_log_file, write_relay_config};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -24,6 +23,7 @@ use super::identity::Identity;
 use super::next_hop::NextHop;
 use super::workload::{APP, INBOUND_DOMAIN, Mail, PLAIN, SIGNING_DOMAIN, Workload};
 use crate::KeepRunningFlag;
+use crate::cluster::{Cluster, write_relay_config};
 use crate::load::{POST_DELIVERY_WAIT, SMTP_SINK_PORT, SYSTEM_UNDER_TEST_ADDRESS};
 use crate::systems::{self, FIRST_QUEUE_PORT, SystemProcesses};
 

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::readme::manual_shell_block;
 use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
-use crate::smtp::Session;
+use crate::smtp;
 use crate::traffic::BackgroundMailTraffic;
 use crate::{administrator, operator};
 
@@ -36,7 +36,7 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
             containers()?,
             field_of_all_node_pods(&relay, "metadata.uid")?,
         );
-        let mut held = Session::open(relay.edge_address()?)?;
+        let mut held = smtp::open(relay.edge_address()?)?;
         for command in [
             "MAIL FROM:<sender@origin.test>",
             "RCPT TO:<anybody@rotation.test>",

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::authority::{check_edge_cert_issuer, read_secret_certificate, run_in_dir};
 use crate::readme::manual_shell_block;
 use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
-use crate::smtp::Session;
+use crate::smtp;
 
 const MANUAL_PAGE: &str = "docs/operations/certificates.md";
 const ISSUED_CERTIFICATE_SECRET_NAME: &str = "postroad-edge-issued-tls";
@@ -67,7 +67,7 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
         // must not offer STARTTLS.
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": null}))?;
         relay.wait_for_replicas("edgepool", 2)?;
-        let answer = Session::open(relay.edge_address()?)?.send_command("STARTTLS")?;
+        let answer = smtp::open(relay.edge_address()?)?.send_command("STARTTLS")?;
         ensure!(answer.starts_with('5'), "STARTTLS: {answer}");
 
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": true}))?;

@@ -39,7 +39,7 @@ fn dual_stack_pods_accept_and_deliver_over_both_families() {
         ] {
             let edge = SocketAddr::new(address, EDGE_SERVICE_PORT);
             relay.poll_until_ok(&format!("{edge} greets"), hang_timeout(), || {
-                smtp::Session::open(edge)
+                smtp::open(edge)
             })?;
             BackgroundMailTraffic::start_with_addresses(&relay, name, edge, next_hop)?
                 .stop_and_verify(MAX_ACCEPT_GAP)?;

@@ -114,7 +114,7 @@ fn webhook_receives_only_events_of_its_namespace() {
         wait_until_accepted(&relay, "bob@hooked.test")?;
         // Send one message to both tenants. The other tenant's event comes first in the same shard,
         // so if it is absent below, it was filtered and is not merely late.
-        let mut session = smtp::Session::open(relay.edge_address()?)?;
+        let mut session = smtp::open(relay.edge_address()?)?;
         for line in [
             "MAIL FROM:<>",
             "RCPT TO:<ann@foreign.test>",

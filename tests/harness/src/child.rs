@@ -1,41 +1,77 @@
 //! Child processes for tests and benchmarks. They stop on drop, and their CPU time can be measured.
 
 use std::collections::HashMap;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, kill_process};
+
+pub use rustix::process::Signal;
+
+use crate::wait::{Deadline, hang_timeout};
 
 /// Time between SIGTERM and SIGKILL.
 const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// Poll interval while waiting for a process to exit.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Bytes of log tail printed when a test fails.
+const LOG_TAIL_BYTES: u64 = 12_000;
 
-/// A child process. On drop it gets SIGTERM, then SIGKILL if it does not exit.
+/// A child process, which ends on drop.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     name: String,
+    /// The file whose tail explains a failure.
+    log: Option<PathBuf>,
+    /// Whether it gets SIGTERM before SIGKILL on drop.
+    is_graceful: bool,
 }
 
 impl Process {
-    /// Starts a process in its own process group, so that Ctrl-C reaches only the parent, which
-    /// then stops its children in order.
-    ///
-    /// # Errors
-    /// Fails if the process cannot be spawned.
+    /// Starts a process that gets SIGTERM on drop. It has its own process group, so that Ctrl-C
+    /// reaches only the parent, which then stops its children in order.
     pub fn start(name: &str, command: &mut Command) -> Result<Process> {
+        let mut process = Process::start_disposable(name, command.process_group(0), None)?;
+        process.is_graceful = true;
+        Ok(process)
+    }
+
+    /// Starts a process that gets SIGKILL on drop. If it writes to `log`, a panic prints the tail
+    /// of that file.
+    pub fn start_disposable(
+        name: &str,
+        command: &mut Command,
+        log: Option<&Path>,
+    ) -> Result<Process> {
         let child = command
-            .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {name} ({:?})", command.get_program()))?;
         Ok(Process {
             child,
             name: name.to_owned(),
+            log: log.map(Path::to_owned),
+            is_graceful: false,
         })
+    }
+
+    /// Starts a process that gets SIGKILL on drop, and returns the lines that it prints.
+    pub fn start_with_output(command: &mut Command) -> Result<(Process, OutputLines)> {
+        let name = format!("{command:?}");
+        let mut process = Process::start_disposable(&name, command.stdout(Stdio::piped()), None)?;
+        let stdout = BufReader::new(process.child.stdout.take().context("no pipe")?);
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut lines = stdout.lines().map_while(Result::ok);
+            lines.try_for_each(|line| sender.send(line))
+        });
+        Ok((process, OutputLines(lines)))
     }
 
     /// Returns the process ID.
@@ -49,11 +85,16 @@ impl Process {
     }
 
     /// Returns the exit status, if the process has exited.
-    ///
-    /// # Errors
-    /// Fails if the status cannot be queried.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
+    }
+
+    /// Fails, with the log tail, if the process has exited.
+    pub fn check_running(&mut self) -> Result<()> {
+        match self.try_wait()? {
+            None => Ok(()),
+            Some(status) => bail!("{} ended: {status}\n{}", self.name, self.log_tail()),
+        }
     }
 
     /// Waits for the process to exit.
@@ -76,40 +117,126 @@ impl Process {
         }
     }
 
-    /// Sends a signal.
-    pub fn signal(&self, signal: Signal) {
-        if let Some(pid) = Pid::from_raw(self.child.id().cast_signed()) {
-            // The process may have just exited.
-            let _ = kill_process(pid, signal);
+    /// Waits for the process to exit, without blocking the runtime.
+    pub async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        let deadline = Deadline::start();
+        loop {
+            if let Some(status) = self.try_wait()? {
+                return Ok(status);
+            }
+            ensure!(deadline.is_ahead(), "{} does not end", self.name);
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
-    /// Sends SIGTERM and waits for the process to exit.
-    ///
-    /// # Errors
-    /// Fails if the process had to be killed.
-    pub fn stop(&mut self) -> Result<ExitStatus> {
-        if let Some(status) = self.child.try_wait()? {
-            return Ok(status);
+    /// Sends a signal, unless the process has exited.
+    pub fn signal(&mut self, signal: Signal) -> Result<()> {
+        if self.try_wait()?.is_none() {
+            kill_process(Pid::from_child(&self.child), signal)?;
         }
-        self.signal(Signal::TERM);
-        match self.wait(SIGTERM_GRACE_PERIOD, || true) {
-            Ok(status) => Ok(status),
-            Err(error) => {
-                self.child.kill()?;
-                self.child.wait()?;
-                Err(error)
-            }
+        Ok(())
+    }
+
+    /// Sends SIGTERM, and fails unless the process then exits successfully.
+    pub fn stop(mut self) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        let status = self.wait(hang_timeout(), || true)?;
+        ensure!(
+            status.success(),
+            "{} ended: {status}\n{}",
+            self.name,
+            self.log_tail()
+        );
+        Ok(())
+    }
+
+    /// Sends SIGKILL and waits. No handler runs, and written data stays in the page cache.
+    pub fn kill(mut self) {
+        self.is_graceful = false;
+    }
+
+    /// Ends the process as a drop does.
+    pub fn end(&mut self) {
+        if self.is_graceful
+            && self.signal(Signal::TERM).is_ok()
+            && let Err(error) = self.wait(SIGTERM_GRACE_PERIOD, || true)
+        {
+            eprintln!("{error}; it is killed");
         }
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    /// Returns the resident memory in bytes (`VmRSS`).
+    pub fn resident_memory_bytes(&self) -> Result<u64> {
+        self.proc_status_bytes("VmRSS:")
+    }
+
+    /// Returns the peak resident memory in bytes (`VmHWM`).
+    pub fn peak_resident_memory_bytes(&self) -> Result<u64> {
+        self.proc_status_bytes("VmHWM:")
+    }
+
+    fn proc_status_bytes(&self, name: &str) -> Result<u64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
+        let line = status.lines().find_map(|l| l.strip_prefix(name));
+        let kib = line.and_then(|l| l.split_whitespace().next());
+        Ok(kib.context("it is in every status")?.parse::<u64>()? * 1024)
+    }
+
+    /// Returns the tail of the process's log.
+    pub fn log_tail(&self) -> String {
+        let mut text = Vec::new();
+        if let Some(Ok(mut file)) = self.log.as_ref().map(File::open) {
+            let length = file.metadata().map_or(0, |m| m.len());
+            let _ = file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)));
+            let _ = file.read_to_end(&mut text);
+        }
+        String::from_utf8_lossy(&text).into_owned()
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if let Err(error) = self.stop() {
-            eprintln!("{error}; it was killed");
+        let ended = self.try_wait().ok().flatten();
+        self.end();
+        if std::thread::panicking() && self.log.is_some() {
+            let ended = ended.map_or(String::new(), |status| format!(" ({status})"));
+            eprintln!("---- {}{ended} ----\n{}", self.name, self.log_tail());
         }
     }
+}
+
+/// The lines that a process prints.
+#[derive(Debug)]
+pub struct OutputLines(mpsc::Receiver<String>);
+
+impl OutputLines {
+    /// Waits for the next line, which must start with `label`, and returns the rest of it.
+    #[track_caller]
+    pub fn next_after(&self, label: &str) -> String {
+        let line = self.0.recv_timeout(hang_timeout()).expect(label);
+        line.strip_prefix(label).expect(&line).to_owned()
+    }
+}
+
+/// Calls [`Process::start`] with the output in `DIR/NAME.log`.
+///
+/// # Errors
+/// Fails if the log cannot be created or the process cannot start.
+pub fn start_with_log_file(dir: &Path, name: &str, command: &mut Command) -> Result<Process> {
+    fs::create_dir_all(dir)?;
+    let log = File::create(dir.join(format!("{name}.log")))?;
+    command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log);
+    Process::start(name, command)
+}
+
+/// Returns the standard output of a command, followed by its standard error.
+pub fn combined_output(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
 /// Runs a command to completion and returns its stdout.
@@ -122,11 +249,7 @@ pub fn run(command: &mut Command) -> Result<String> {
         .output()
         .with_context(|| format!("cannot run {shown}"))?;
     if !output.status.success() {
-        let (out, err) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
-        bail!("{shown}: {}\n{out}{err}", output.status);
+        bail!("{shown}: {}\n{}", output.status, combined_output(&output));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -213,11 +336,7 @@ mod tests {
             Command::new("sh").args(["-c", "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done"]),
         )
         .unwrap();
-        assert!(
-            busy.wait(crate::wait::hang_timeout(), || true)
-                .unwrap()
-                .success()
-        );
+        assert!(busy.wait(hang_timeout(), || true).unwrap().success());
         assert!(reaped_children_cpu_time() > before);
     }
 

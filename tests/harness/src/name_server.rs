@@ -16,15 +16,17 @@ const RECORD_TYPE_SOA: u16 = 6;
 const QUERY_NAME_POINTER: [u8; 2] = [0xc0, 12];
 /// DNS header flags for an authoritative response, with recursion desired and available.
 const RESPONSE_FLAGS: u16 = 0x8580;
-const SERVFAIL: u16 = 2;
-pub(crate) const NXDOMAIN: u16 = 3;
+/// The response code of a failed server.
+pub const SERVFAIL: u16 = 2;
+/// The response code for a name that does not exist.
+pub const NXDOMAIN: u16 = 3;
 
 /// Returns the address, for `--resolver`, of a server that always answers NXDOMAIN. It runs until
 /// the process exits.
 pub fn nxdomain_server_address() -> String {
     static ADDRESS: OnceLock<SocketAddr> = OnceLock::new();
     ADDRESS
-        .get_or_init(|| start_with_response_code(NXDOMAIN))
+        .get_or_init(|| start(|_, _| (NXDOMAIN, Vec::new())))
         .to_string()
 }
 
@@ -33,18 +35,22 @@ pub fn nxdomain_server_address() -> String {
 pub fn servfail_server_address() -> String {
     static ADDRESS: OnceLock<SocketAddr> = OnceLock::new();
     ADDRESS
-        .get_or_init(|| start_with_response_code(SERVFAIL))
+        .get_or_init(|| start(|_, _| (SERVFAIL, Vec::new())))
         .to_string()
 }
 
-fn start_with_response_code(code: u16) -> SocketAddr {
+/// Starts a server that runs until the process exits. `lookup` maps a name and type to a response
+/// code and record data.
+pub fn start(
+    lookup: impl Fn(&str, u16) -> (u16, Vec<Vec<u8>>) + Copy + Send + 'static,
+) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port on loopback");
     let address = socket.local_addr().expect("it is bound");
     std::thread::spawn(move || {
         let mut packet = [0; PACKET_BYTES_MAX];
         loop {
             if let Ok((length, from)) = socket.recv_from(&mut packet)
-                && let Some(answer) = build_response(&packet[..length], |_, _| (code, Vec::new()))
+                && let Some(answer) = build_response(&packet[..length], lookup)
             {
                 // The client may have exited.
                 let _ = socket.send_to(&answer, from);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use free_port::free_port;
 use proto::Ulid;
 use proto::v1::{self, append_request::What};
 use queue_node::identity::ClusterId;
@@ -18,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::net::free_address;
 use crate::wait::{eventually, hang_timeout};
 
 /// Settings for starting in-process queue nodes.
@@ -299,11 +299,6 @@ pub async fn wait_until_flushed(admin: &QueueClient) {
         now.len() >= before.len() && now.iter().all(is_flushed)
     })
     .await;
-}
-
-/// Returns a loopback address with a currently free port.
-pub fn free_address() -> Result<String> {
-    Ok(format!("127.0.0.1:{}", free_port()?))
 }
 
 /// Builds an append request for a message with one recipient.

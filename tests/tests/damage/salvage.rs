@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use harness::process::damage::file_sizes_recursive;
-use harness::process::node::program;
 use harness::process::records::{WalRecord, flip_bit, read_wal_records};
 use harness::process::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
+use harness::program::program;
 use harness::queue::wait_until_flushed;
 use harness::wait::hang_timeout;
 

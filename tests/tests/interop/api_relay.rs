@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, run};
+use harness::child::{Process, run, start_with_log_file};
 use harness::clients::mail_client_sources_dir;
-use harness::process::node::program;
-use harness::program::start_with_log_file;
+use harness::program::program;
 use harness::wait::poll_until;
 use serde_json::Value;
 
-use super::relay::{RELAY_IP, Relay, with_relay};
+use super::relay::{NamespacedRelay, RELAY_IP, with_relay};
 use super::site::DEBIAN_PYTHON_PATH;
 
 /// The relay's HTTPS listener.
@@ -52,14 +51,14 @@ pub struct ApiKey {
 
 /// A running relay whose account may send as `shop.example`. Mail to `example.com` arrives.
 pub struct ApiRelay<'r> {
-    pub relay: &'r Relay,
+    pub relay: &'r NamespacedRelay,
     pub key: ApiKey,
     inbox: PathBuf,
     _next_hop: Process,
 }
 
 impl<'r> ApiRelay<'r> {
-    fn start(relay: &'r mut Relay) -> Result<ApiRelay<'r>> {
+    fn start(relay: &'r mut NamespacedRelay) -> Result<ApiRelay<'r>> {
         let account = [
             "add",
             "web-shop",
@@ -69,7 +68,7 @@ impl<'r> ApiRelay<'r> {
             "-o",
             "json",
         ];
-        let records = generate_dkim_key(&relay.resources_dir())?;
+        let records = generate_dkim_key(&relay.resource_dir())?;
         let account = relay.run_account_command(&account)?;
         let text = |field: &str| account[field].as_str().map(str::to_owned).context("no key");
         let key = ApiKey {

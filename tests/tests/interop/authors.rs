@@ -1,19 +1,17 @@
 //! Mail whose From is completed, mapped or foreign leaves with a valid signature of the right
 //! domain, through that domain's smart host.
 
-use std::fs;
-
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
+use harness::name_server::nxdomain_server_address;
 use harness::needs::has_programs;
-use harness::queue::free_address;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 use parking_lot::Mutex;
 
-use super::SmtpSession;
 use super::recording_hop::NextHops;
 use super::signatures::{DkimTestKey, verified_dkim_domains};
-use super::world::start_postroad_up;
+use super::world::new_relay;
 
 const PASSWORD: &str = "a long password";
 /// For each message: whether the client logs in, its From, the From that leaves, and the domain
@@ -37,13 +35,9 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
     if !has_programs(&["openssl"]) {
         return Ok(());
     }
-    let (dir, edge, next_hops) = (tempfile::tempdir()?, free_address()?, NextHops::new()?);
-    let write_secret = |name: &str, file: &str, content: &[u8]| {
-        let secret = dir.path().join("files/secrets").join(name);
-        fs::create_dir_all(&secret).and_then(|()| fs::write(secret.join(file), content))
-    };
-    write_secret("app", "password", PASSWORD.as_bytes())?;
-    let (_, port) = edge.split_once(':').context("no port")?;
+    let (relay, next_hops) = (new_relay(&nxdomain_server_address())?, NextHops::new()?);
+    relay.write_file("secrets/app/password", PASSWORD)?;
+    let port = relay.smtp_address().port();
     let listener = format!(
         "listeners: [{{name: in, protocol: Submission, port: {port}, auth: Optional, \
          clearTextLoginNetworks: [127.0.0.0/8]}}]"
@@ -58,7 +52,7 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
     for key in &keys {
         let (domain, port) = (key.domain, next_hops.start(key.domain)?);
         let name = domain.replace('.', "-");
-        write_secret(&name, "private.key", &key.private)?;
+        relay.write_file(&format!("secrets/{name}/private.key"), &key.private)?;
         let spec = format!(
             "domain: {domain}, outbound: {{networks: [127.0.0.0/8], \
              dkim: {{mode: Imported, keys: [{{selector: s, secretName: {name}}}]}}, \
@@ -67,13 +61,11 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
         );
         resources += &resource("RelayDomain", &name, &spec);
     }
-    let _relay = start_postroad_up(dir.path(), &edge, &resources)?;
-    let log = || fs::read_to_string(dir.path().join("up.log")).unwrap_or_default();
-    let greets = || SmtpSession::open(&edge).is_ok();
-    ensure!(poll_until(greets), "{}", log());
+    relay.write_file("world.yaml", resources)?;
+    let _up = relay.start(&[])?;
 
     for (logs_in, given, sent, domain) in MESSAGES {
-        let mut session = SmtpSession::open(&edge)?;
+        let mut session = SmtpSession::open(relay.smtp_address())?;
         session.expect("EHLO client.test", 250)?;
         if logs_in {
             let plain = format!("\0app@default\0{PASSWORD}");
@@ -88,7 +80,7 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
             *arrived.lock() = next_hops.take_accepted().pop();
             arrived.lock().is_some()
         });
-        let arrived = arrived.into_inner().with_context(log)?;
+        let arrived = arrived.into_inner().with_context(|| relay.read_log())?;
         let content = arrived.content.replace('\r', "");
         let content = content.strip_suffix(".\n").context("no final dot")?;
         ensure!(content.contains(&format!("\nFrom: {sent}\n")), "{content}");

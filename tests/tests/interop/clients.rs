@@ -6,13 +6,15 @@ use std::process::{Command, Output};
 
 use anyhow::{Context, Result, bail};
 use harness::clients::{fetch_client_libraries, mail_client_sources_dir};
-use harness::process::node::program;
+use harness::program::program;
 use lettre::address::Envelope;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
 use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
 use lettre::{SmtpTransport, Transport};
 
-use super::relay::{AccountCredentials, RELAY_HOSTNAME, RELAY_IP, Relay, SUBMISSION_PORTS};
+use super::relay::{
+    AccountCredentials, NamespacedRelay, RELAY_HOSTNAME, RELAY_IP, SUBMISSION_PORTS,
+};
 
 /// The recipient of every client's message.
 pub const RECIPIENT: &str = "bob@example.com";
@@ -92,7 +94,7 @@ impl SmtpClientKind {
     /// Sends a message. Returns whether it was accepted, and the client's output.
     pub fn send(
         self,
-        relay: &Relay,
+        relay: &NamespacedRelay,
         security: TlsMode,
         mechanism: &str,
         account: &AccountCredentials,
@@ -116,7 +118,7 @@ impl SmtpClientKind {
 
     fn send_command(
         self,
-        relay: &Relay,
+        relay: &NamespacedRelay,
         security: TlsMode,
         mechanism: &str,
         account: &AccountCredentials,
@@ -261,7 +263,7 @@ fn port_for_tls_mode(security: TlsMode) -> u16 {
 }
 
 fn send_with_lettre(
-    relay: &Relay,
+    relay: &NamespacedRelay,
     security: TlsMode,
     mechanism: &str,
     account: &AccountCredentials,

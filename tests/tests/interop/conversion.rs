@@ -6,6 +6,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use harness::smtp::SmtpSession;
 use harness::wait::hang_timeout;
 use mail_parser::{Message, MessageParser, MimeHeaders, PartType};
 
@@ -13,7 +14,7 @@ use super::forms::{MessageKind, ThirdPartySigners};
 use super::next_hops::{MailServerKind, NextHopServer};
 use super::signatures::{DkimTestKey, SmimeSigner, verified_dkim_domains};
 use super::world::{SIGNED_DOMAIN, TestEnv, TestEnvOptions};
-use super::{Dsn, SmtpSession, with_test_env};
+use super::{Dsn, with_test_env};
 
 const CONVERSION_DOC_PATH: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/design/conversion.md");

@@ -13,7 +13,7 @@ use harness::process::pick_by_test_size;
 use harness::wait::poll_until;
 
 use super::rspamd::Rspamd;
-use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Relay, SendOptions, message_from_shop};
+use super::site::{DIRECT_ENVELOPE, DnsTestEnv, SendOptions, SiteRelay, message_from_shop};
 use super::world::relay_domain_yaml;
 
 /// Concurrent clients, so that messages share log syncs as on a busy relay.
@@ -37,7 +37,7 @@ struct BenchmarkCase<'m> {
     name: &'static str,
     /// Index of the benchmark case that this one is compared with. The two differ in one setting.
     baseline_index: usize,
-    relay: Relay,
+    relay: SiteRelay,
     envelope: SendOptions,
     message: &'m str,
     /// Results that `Authentication-Results` must contain, to prove that the measured work was
@@ -208,7 +208,7 @@ fn nested_multipart_message(depth: usize) -> String {
 }
 
 /// Returns a relay's peak resident memory in KiB.
-fn peak_rss_kib(relay: &Relay) -> Result<f64> {
+fn peak_rss_kib(relay: &SiteRelay) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{}/status", relay.process.pid()))?;
     let mut words = status
         .split_whitespace()

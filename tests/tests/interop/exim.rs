@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use harness::child::{Process, run};
-use harness::program;
+use harness::child::{Process, run, start_with_log_file};
 
 use super::next_hops::NOBODY_UID;
 
@@ -48,7 +47,7 @@ pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Re
         .arg(&program)
         .env("LD_LIBRARY_PATH", programs.join("usr/lib/x86_64-linux-gnu"))
         .current_dir(dir);
-    program::start_with_log_file(dir, "exim", &mut command)
+    start_with_log_file(dir, "exim", &mut command)
 }
 
 /// Downloads and unpacks the packages, and returns their directory.

@@ -8,15 +8,15 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::needs::has_programs;
+use harness::net::free_address;
 use harness::postfix::{Postfix, has_postfix};
-use harness::queue::free_address;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 use serde_json::{Map, json};
 
-use super::SmtpSession;
 use super::next_hops::mailbox_config;
 use super::site::{DEBIAN_PYTHON_PATH, DnsTestEnv, message_from_shop};
-use super::world::start_postroad_up_with_resolver;
+use super::world::new_relay;
 
 /// Prints mailauth's SPF, DKIM and ARC results, and the length of the chain.
 const MAILAUTH_SCRIPT: &str = r#"
@@ -58,7 +58,8 @@ fn forwarded_mail_passes_spf_and_arc_and_its_bounce_reaches_the_sender() -> Resu
     let dir = tempfile::tempdir_in("/var/tmp")?;
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
     let at = |name: &str| dir.path().join(name);
-    let (edge, back) = (free_address()?, free_address()?);
+    let relay = new_relay(&site.resolver)?;
+    let (edge, back) = (relay.smtp_address().to_string(), free_address()?);
     let users = ["ann", "bob", "cat", "news"].map(|user| format!("/^{user}@/ {user}/\n"));
     let users = users.concat();
     let mut setup = mailbox_config(&at("back"), &back, "away.test, far.shop.test", &users)?
@@ -66,8 +67,7 @@ fn forwarded_mail_passes_spf_and_arc_and_its_bounce_reaches_the_sender() -> Resu
         .with_parameter("relayhost", &format!("[{}", edge.replace(':', "]:")));
     setup.log = true;
     let postfix = Postfix::start(&at("back"), &setup, |name| Command::new(name))?;
-    fs::create_dir_all(at("up/files/secrets/rsa"))?;
-    fs::copy(site.key_path(), at("up/files/secrets/rsa/private.key"))?;
+    relay.write_file("secrets/rsa/private.key", fs::read(site.key_path())?)?;
     let (host, port) = back.split_once(':').context("no port")?;
     let resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: list}}\nspec:
@@ -78,9 +78,10 @@ fn forwarded_mail_passes_spf_and_arc_and_its_bounce_reaches_the_sender() -> Resu
     smartHosts: [{{host: {host}, port: {port}}}]
     dkim: {{mode: Imported, keys: [{{selector: rsa, secretName: rsa}}]}}\n"
     );
-    let _up = start_postroad_up_with_resolver(&site.resolver, &at("up"), &edge, &resources)?;
-    let logs = || fs::read_to_string(at("up/up.log")).unwrap_or_default() + &postfix.read_log();
-    let greet = || SmtpSession::open(&back).is_ok() && SmtpSession::open(&edge).is_ok();
+    relay.write_file("world.yaml", resources)?;
+    let _up = relay.start(&[])?;
+    let logs = || relay.read_log() + &postfix.read_log();
+    let greet = || SmtpSession::open(&back).is_ok();
     ensure!(poll_until(greet), "{}", logs());
 
     let send = |to: &str, message: &str| {

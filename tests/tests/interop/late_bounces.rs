@@ -5,15 +5,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use harness::child::run;
+use harness::name_server::nxdomain_server_address;
+use harness::net::free_address;
 use harness::postfix::{Postfix, has_postfix};
-use harness::process::node::program;
-use harness::queue::free_address;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 
-use super::SmtpSession;
 use super::next_hops::mailbox_config;
-use super::world::{relay_domain_yaml, start_postroad_up};
+use super::world::{new_relay, relay_domain_yaml};
 
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
@@ -24,7 +23,8 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
     let dir = tempfile::tempdir_in("/var/tmp")?;
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
     let at = |name: &str| dir.path().join(name);
-    let (edge, back) = (free_address()?, free_address()?);
+    let relay = new_relay(&nxdomain_server_address())?;
+    let (edge, back) = (relay.smtp_address().to_string(), free_address()?);
     let users = "/^alice@example\\.com$/ alice/\n/^sender@origin\\.test$/ sender/\n";
     let mut setup = mailbox_config(&at("back"), &back, "example.com, origin.test", users)?
         .with_parameter("smtpd_reject_unlisted_recipient", "no")
@@ -34,15 +34,11 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
     let outbound = "networks: [127.0.0.0/8], returnPath: {domain: bounces.origin.test}";
     let resources = relay_domain_yaml("example.com", &back, "")
         + &relay_domain_yaml("origin.test", &back, outbound);
-    let _up = start_postroad_up(&at("up"), &edge, &resources)?;
+    relay.write_file("world.yaml", resources)?;
+    let _up = relay.start(&[])?;
 
-    let logs = || fs::read_to_string(at("up/up.log")).unwrap_or_default() + &postfix.read_log();
-    let program = program()?;
-    let postroad = |arguments: &str| {
-        run(Command::new(program)
-            .args(arguments.split(' '))
-            .env("POSTROAD_DATA", at("up/data")))
-    };
+    let logs = || relay.read_log() + &postfix.read_log();
+    let postroad = |arguments: &str| relay.run(&Vec::from_iter(arguments.split(' ')));
     let send = |to: &str| {
         postroad(&format!(
             "send --hostname client.test --server {edge} --from sender@origin.test --to {to}"

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::clients::{RECIPIENT, SmtpClientKind, TlsMode};
-use super::relay::{AccountCredentials, Relay, with_relay};
+use super::relay::{AccountCredentials, NamespacedRelay, with_relay};
 
 /// Resources for the login tests. The target of example.com does not listen, so accepted mail stays
 /// queued.
@@ -28,7 +28,7 @@ spec:
 ";
 const SENDER_DOMAIN: &str = "example.com";
 
-impl Relay {
+impl NamespacedRelay {
     fn assert_client_can_send(
         &self,
         client: SmtpClientKind,

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::Process;
+use harness::child::{Process, start_with_log_file};
 use harness::postfix::{Postfix, PostfixConfig};
-use harness::program::start_with_log_file;
 
 use super::exim;
 

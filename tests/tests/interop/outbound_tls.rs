@@ -93,7 +93,7 @@ fn compare_postroad_with_postfix(situations: &[TlsScenario], with_finger: bool) 
     let internet = IsolatedTestNetwork::start(&cases)?;
     let receivers = ReceivingServers::start(&internet, &cases)?;
     let senders = SendingServers::start(&internet)?;
-    let logs = || internet.logs();
+    let logs = || internet.logs() + &senders.relay.log_tail();
     senders
         .submit_test_messages(&internet, &cases)
         .with_context(logs)?;

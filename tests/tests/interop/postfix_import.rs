@@ -17,15 +17,16 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
+use harness::name_server::nxdomain_server_address;
+use harness::net::free_address;
 use harness::postfix::{Postfix, PostfixConfig, has_postfix};
-use harness::process::node::program;
-use harness::program::start_with_log_file;
-use harness::queue::free_address;
+use harness::program::program;
+use harness::relay::Relay;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 use message::header::split_fields;
 use serde_json::Value;
 
-use super::SmtpSession;
 use super::recording_hop::{NextHops, Transaction};
 
 /// The outcomes in the import's report that tell the administrator of a difference.
@@ -142,24 +143,22 @@ impl Comparison {
 
     /// Returns the outcome of each message with Postroad.
     fn run_postroad(&self) -> Result<Vec<Vec<String>>> {
-        let (dir, listen, program) = (self.dir.path(), &self.listen, program()?);
-        fs::write(dir.join("ca.pem"), &self.next_hops.certificate)?;
-        let mut up = Command::new(program);
-        up.args(["up", "--listen", listen, "--admin-listen", "off"])
-            .args(["--disk-bytes", "4GiB", "-f", "imported", "--data", "data"])
-            .args(["--tls-ca", "ca.pem", "--resolver"])
-            .arg(harness::name_server::nxdomain_server_address())
-            .current_dir(dir);
-        let _relay = start_with_log_file(dir, "up", &mut up)?;
-        let is_idle = |_| {
-            let mut queue = Command::new(program);
-            queue.args(["queue", "list", "-o", "json", "--data", "data"]);
-            run(queue.current_dir(dir)).is_ok_and(|items| !items.contains('@'))
-        };
-        self.send_messages(listen, is_idle).with_context(|| {
-            let log = fs::read_to_string(dir.join("up.log")).unwrap_or_default();
-            format!("with Postroad:\n{log}")
-        })
+        let mut relay = Relay::new(program()?, &nxdomain_server_address())?;
+        relay.launcher.current_dir(&self.dir);
+        fs::write(self.dir.path().join("ca.pem"), &self.next_hops.certificate)?;
+        let flags = [
+            "-f",
+            "imported",
+            "--tls-ca",
+            "ca.pem",
+            "--listen",
+            &self.listen,
+        ];
+        let _up = relay.start_without_files(&flags)?;
+        let list = || relay.run(&["queue", "list", "-o", "json"]);
+        let outcomes =
+            self.send_messages(&self.listen, |_| list().is_ok_and(|it| !it.contains('@')));
+        outcomes.with_context(|| format!("with Postroad:\n{}", relay.read_log()))
     }
 
     /// Sends all messages and returns their outcomes, one sorted line for each recipient. `is_idle`

@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,12 +11,10 @@ use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
 use harness::needs::has_programs;
 use harness::netns::NetworkNamespace;
-use harness::process::node::program;
-use harness::program::start_with_log_file;
+use harness::program::program;
+use harness::relay::Relay;
 use harness::wait::poll_until;
 use serde_json::Value;
-
-use super::SmtpSession;
 
 pub const RELAY_HOSTNAME: &str = "relay.example";
 /// The relay's address, which its clients share. It is in the network that may log in without TLS.
@@ -31,53 +30,58 @@ pub struct AccountCredentials {
     pub sender: String,
 }
 
-pub struct Relay {
+pub struct NamespacedRelay {
     // Fields are dropped in this order.
     up: Option<Process>,
     network: NetworkNamespace,
-    dir: tempfile::TempDir,
+    relay: Relay,
 }
 
-impl Relay {
+impl Deref for NamespacedRelay {
+    type Target = Relay;
+
+    fn deref(&self) -> &Self::Target {
+        &self.relay
+    }
+}
+
+impl NamespacedRelay {
     /// Sets up the network and resource files without starting the relay.
-    pub fn new(resources: &str) -> Result<Relay> {
+    pub fn new(resources: &str) -> Result<NamespacedRelay> {
         let network = NetworkNamespace::new()?;
         let address = format!("{RELAY_IP}/24");
         run(network
             .command("ip")
             .args(["address", "add", &address, "dev", "lo"]))?;
-        let dir = tempfile::tempdir()?;
-        fs::create_dir(dir.path().join("files"))?;
-        fs::write(dir.path().join("files/relay.yaml"), resources)?;
+        let mut relay = Relay::new(program()?, "")?;
+        // No name server can be reached from the namespace.
+        relay.flags.remove("--resolver");
+        relay.write_file("relay.yaml", resources)?;
         // Clients look up the name of their own machine, too.
         let system = rustix::system::uname();
         let own = system.nodename().to_string_lossy();
         let names = format!("127.0.0.1 localhost {own}\n{RELAY_IP} {RELAY_HOSTNAME}\n");
-        fs::write(dir.path().join("hosts"), names)?;
-        Ok(Relay {
+        fs::write(relay.path("hosts"), names)?;
+        let mut this = NamespacedRelay {
             up: None,
             network,
-            dir,
-        })
+            relay,
+        };
+        this.relay.launcher = this.command_in_network(program()?);
+        Ok(this)
     }
 
     pub fn start(&mut self) -> Result<()> {
         let [starttls, tls, clear] = SUBMISSION_PORTS.map(|port| format!("{RELAY_IP}:{port}"));
-        let mut command = self.command_in_network(program()?);
-        command
-            .args(["up", "--listen", &format!("{starttls},{clear}")])
-            .args(["--listen-tls", &tls, "--admin-listen", "off"])
-            .args(["--hostname", RELAY_HOSTNAME, "--disk-bytes", "4GiB"])
-            .arg("-f")
-            .arg(self.resources_dir())
-            .arg("--data")
-            .arg(self.data_dir());
-        self.up = Some(start_with_log_file(self.dir(), "up", &mut command)?);
-        let greets = || {
-            let opened = self.run_in_network(|| SmtpSession::open(&starttls).is_ok());
-            opened.unwrap_or(false)
-        };
-        ensure!(poll_until(greets), "nobody greets:\n{}", self.read_log());
+        let listen = format!("{starttls},{clear}");
+        self.up = Some(self.relay.start(&[
+            "--listen",
+            &listen,
+            "--listen-tls",
+            &tls,
+            "--hostname",
+            RELAY_HOSTNAME,
+        ])?);
         Ok(())
     }
 
@@ -99,16 +103,7 @@ impl Relay {
 
     /// Returns the test's temporary directory.
     pub fn dir(&self) -> &Path {
-        self.dir.path()
-    }
-
-    /// Returns the directory of resource files.
-    pub fn resources_dir(&self) -> PathBuf {
-        self.dir().join("files")
-    }
-
-    pub fn data_dir(&self) -> PathBuf {
-        self.dir().join("data")
+        self.relay.dir.path()
     }
 
     /// Returns the path of the relay's self-generated certificate.
@@ -116,15 +111,11 @@ impl Relay {
         self.data_dir().join("tls/tls.crt")
     }
 
-    pub fn read_log(&self) -> String {
-        fs::read_to_string(self.dir().join("up.log")).unwrap_or_default()
-    }
-
     /// Runs `postroad account` and returns its JSON output.
     pub fn run_account_command(&self, arguments: &[&str]) -> Result<Value> {
-        let mut command = Command::new(program()?);
-        command.arg("account").args(arguments).arg("-f");
-        let output = run(command.arg(self.resources_dir()))?;
+        let files = self.resource_dir();
+        let output =
+            self.run(&[&["account"], arguments, &["-f", &files.to_string_lossy()]].concat())?;
         // Some subcommands print only a confirmation, not JSON.
         Ok(serde_json::from_str(&output).unwrap_or_default())
     }
@@ -167,21 +158,20 @@ impl Relay {
 
     /// Returns the number of queued messages for `recipient`.
     pub fn queued_count(&self, recipient: &str) -> Result<usize> {
-        let mut command = self.command_in_network(program()?);
-        command
-            .args(["queue", "list", "--limit", "500", "--data"])
-            .arg(self.data_dir());
-        Ok(run(&mut command)?.matches(recipient).count())
+        Ok(self
+            .run(&["queue", "list", "--limit", "500"])?
+            .matches(recipient)
+            .count())
     }
 }
 
 /// Runs a test with a new relay, unless the machine lacks what it needs.
-pub fn with_relay(resources: &str, test: impl FnOnce(&mut Relay) -> Result<()>) {
+pub fn with_relay(resources: &str, test: impl FnOnce(&mut NamespacedRelay) -> Result<()>) {
     let clients = ["curl", "msmtp", "python3", "swaks"];
     if !(NetworkNamespace::is_possible() && has_programs(&clients)) {
         return;
     }
-    if let Err(error) = Relay::new(resources).and_then(|mut relay| test(&mut relay)) {
+    if let Err(error) = NamespacedRelay::new(resources).and_then(|mut relay| test(&mut relay)) {
         panic!("{error:#}");
     }
 }

@@ -7,13 +7,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, run};
+use harness::child::{Process, start_with_log_file};
 use harness::needs::has_programs;
 use harness::process::client::SubmissionOutcome;
-use harness::process::node::program;
 use harness::process::sink::ReceivedMessage;
 use harness::process::{LoadGenerator, MailWorkload};
-use harness::program::start_with_log_file;
 use harness::wait::poll_until;
 use message::Digest;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -144,7 +142,7 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
     let _inside = site.runtime.enter();
     let mut load = MailWorkload::new(u64::MAX, &["home.test"]);
     load.pause = Duration::from_millis(20);
-    let mut client = LoadGenerator::start_with_addresses(vec![relay.address.parse()?], load);
+    let mut client = LoadGenerator::start_with_addresses(vec![relay.relay.smtp_address()], load);
     let wait_for_attempts = || {
         let attempts = || client.attempt_log.attempts().values().flatten().count();
         let enough = attempts() + SUBMISSION_ATTEMPTS_PER_PHASE;
@@ -190,11 +188,9 @@ fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
             let marked = has_spam_header(&copies[0], &client.load.message_content(id))?;
             ensure!(marked, "message {id} was neither scanned nor held");
         }
-        let answer = run(Command::new(program()?)
-            .args([
-                "queue", "release", "--state", "held", "--yes", "-o", "json", "--data",
-            ])
-            .arg(relay.dir.path().join("data")))?;
+        let answer = relay
+            .relay
+            .run(&["queue", "release", "--state", "held", "--yes", "-o", "json"])?;
         let done = serde_json::from_str::<serde_json::Value>(&answer)?["done"].as_u64();
         counts.released = done.context(answer)?.try_into()?;
     }

@@ -12,7 +12,7 @@ use harness::child::run;
 use harness::clients::{fetch_client_libraries, mail_client_sources_dir};
 
 use super::clients::{RECIPIENT, SmtpClientKind, TlsMode};
-use super::relay::{AccountCredentials, Relay, with_relay};
+use super::relay::{AccountCredentials, NamespacedRelay, with_relay};
 
 const MANUAL_PAGE: &str = "docs/guides/send-from-your-application.md";
 /// Resources that declare the sender domain of the manual's accounts, and the recipient domain
@@ -104,7 +104,7 @@ impl DocumentedApplication {
             .with_context(|| format!("the settings of {} name no account", self.heading))
     }
 
-    fn check_can_send(&self, relay: &Relay, password: &str) -> Result<()> {
+    fn check_can_send(&self, relay: &NamespacedRelay, password: &str) -> Result<()> {
         let clients = match self.language.map(fetch_client_libraries).transpose()? {
             Some(None) => return Ok(()),
             Some(Some(clients)) => clients,
@@ -153,7 +153,7 @@ impl DocumentedApplication {
 fn check_applications_send(applications: &[DocumentedApplication]) {
     with_relay(RESOURCES_YAML, |relay| {
         fs::write(
-            relay.resources_dir().join("edge.yaml"),
+            relay.resource_dir().join("edge.yaml"),
             example(MANUAL_PAGE, DEVICES_HEADING, 0)?,
         )?;
         let mut accounts = BTreeMap::new();

@@ -10,15 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
 use harness::process::FakeNextHop;
-use harness::program::start_with_log_file;
-use harness::queue::free_address;
+use harness::relay::Relay;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::SmtpSession;
 use super::verification::auth_results_fields;
-use super::world::{postroad_up_command, relay_domain_yaml};
+use super::world::{new_relay, relay_domain_yaml};
 use test_support::knot::{self, Knot};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -133,7 +132,7 @@ impl DnsTestEnv {
 
     /// Starts a relay for `home.test` with the given verification mode. `pool` holds extra EdgePool
     /// spec fields, and `more` holds extra resources.
-    pub fn start_relay(&self, verification: &str, pool: &str, more: &str) -> Result<Relay> {
+    pub fn start_relay(&self, verification: &str, pool: &str, more: &str) -> Result<SiteRelay> {
         let home = relay_domain_yaml("home.test", &format!("127.0.0.1:{}", self.sink.port), "")
             .replace(
                 "inbound: {",
@@ -143,17 +142,10 @@ impl DnsTestEnv {
             "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
              spec: {{limits: {{connectionsPerSource: 1000}}, {pool}}}\n{home}{more}"
         );
-        let (dir, address) = (tempfile::tempdir_in("/var/tmp")?, free_address()?);
-        let mut command = postroad_up_command(&self.resolver, dir.path(), &address, &resources)?;
-        command.arg(format!("--smtp-port={}", self.sink.port));
-        let relay = Relay {
-            process: start_with_log_file(dir.path(), "up", &mut command)?,
-            address,
-            dir,
-        };
-        let greets = poll_until(|| SmtpSession::open(&relay.address).is_ok());
-        ensure!(greets, "nobody greets:\n{}", relay.log_tail());
-        Ok(relay)
+        let relay = new_relay(&self.resolver)?;
+        relay.write_file("world.yaml", resources)?;
+        let process = relay.start(&["--smtp-port", &self.sink.port.to_string()])?;
+        Ok(SiteRelay { process, relay })
     }
 
     /// Waits for a message and returns its `Authentication-Results`, or an empty string if it has
@@ -166,10 +158,9 @@ impl DnsTestEnv {
 }
 
 /// A running `postroad up`.
-pub struct Relay {
+pub struct SiteRelay {
     pub process: Process,
-    pub address: String,
-    pub dir: TempDir,
+    pub relay: Relay,
 }
 
 /// The envelope and transfer command of a test message.
@@ -188,11 +179,11 @@ pub const DIRECT_ENVELOPE: SendOptions = SendOptions {
     chunked: false,
 };
 
-impl Relay {
+impl SiteRelay {
     /// Sends a message on a new connection and returns the time from its first byte to the 250. No
     /// line may start with a dot.
     pub fn send(&self, envelope: SendOptions, id: u64, message: &str) -> Result<Duration> {
-        let mut dialogue = SmtpSession::open(&self.address)?;
+        let mut dialogue = SmtpSession::open(self.relay.smtp_address())?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect(&format!("MAIL FROM:<{}> BODY=8BITMIME", envelope.from), 250)?;
         dialogue.expect(&format!("RCPT TO:<{}>", envelope.to), 250)?;
@@ -218,9 +209,7 @@ impl Relay {
 
     /// Returns the tail of the relay's log, for failure messages.
     pub fn log_tail(&self) -> String {
-        let log = fs::read_to_string(self.dir.path().join("up.log")).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(20)..].join("\n")
+        self.relay.log_tail()
     }
 }
 

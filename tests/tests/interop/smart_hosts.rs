@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, run};
+use harness::child::Process;
+use harness::name_server::nxdomain_server_address;
 use harness::needs::has_programs;
+use harness::net::free_address;
 use harness::postfix::{self, Postfix, has_postfix};
-use harness::process::node::program;
-use harness::program::start_with_log_file;
-use harness::queue::free_address;
+use harness::relay::Relay;
 use harness::wait::poll_until;
 
-use super::SmtpSession;
 use super::next_hops::mailbox_config;
+use super::world::new_relay;
 
 /// Each SASL mechanism, with the sender domain that uses it.
 const SASL_MECHANISMS_AND_DOMAINS: [(&str, &str); 3] = [
@@ -139,8 +139,8 @@ fn resources_yaml(provider: &PostfixSmartHost) -> String {
 struct SmartHostEnv {
     provider: PostfixSmartHost,
     _up: Process,
-    edge: String,
-    dir: tempfile::TempDir,
+    relay: Relay,
+    _dir: tempfile::TempDir,
 }
 
 impl SmartHostEnv {
@@ -150,44 +150,22 @@ impl SmartHostEnv {
             .tempdir_in("/var/tmp")?;
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
         let provider = PostfixSmartHost::start(&dir.path().join("provider"), "first")?;
-        let secret = dir.path().join("files/secrets/provider");
-        fs::create_dir_all(&secret)?;
-        fs::write(secret.join("username"), USERNAME)?;
-        fs::write(secret.join("password"), "first\n")?;
-        write_certificate(&dir.path().join("files/secrets/own"))?;
-        fs::write(dir.path().join("files/a.yaml"), resources_yaml(&provider))?;
-        let edge = free_address()?;
-        let mut command = Command::new(program()?);
-        command
-            .args(["up", "--listen", &edge, "--admin-listen", "off"])
-            .args(["--hostname", "postroad.test", "--disk-bytes", "4GiB"])
-            .args([
-                "--resolver",
-                &harness::name_server::nxdomain_server_address(),
-            ])
-            .arg("--tls-ca")
-            .arg(provider.dir.join("tls.crt"))
-            .arg("-f")
-            .arg(dir.path().join("files"))
-            .arg("--data")
-            .arg(dir.path().join("data"));
-        let up = start_with_log_file(dir.path(), "up", &mut command)?;
-        let world = SmartHostEnv {
+        let relay = new_relay(&nxdomain_server_address())?;
+        relay.write_file("secrets/provider/username", USERNAME)?;
+        relay.write_file("secrets/provider/password", "first\n")?;
+        write_certificate(&relay.resource_dir().join("secrets/own"))?;
+        relay.write_file("a.yaml", resources_yaml(&provider))?;
+        let up = relay.start(&["--tls-ca", &provider.dir.join("tls.crt").to_string_lossy()])?;
+        Ok(SmartHostEnv {
             provider,
             _up: up,
-            edge,
-            dir,
-        };
-        ensure!(
-            poll_until(|| SmtpSession::open(&world.edge).is_ok()),
-            "nobody greets:\n{}",
-            world.logs()
-        );
-        Ok(world)
+            relay,
+            _dir: dir,
+        })
     }
 
     fn logs(&self) -> String {
-        let ours = fs::read_to_string(self.dir.path().join("up.log")).unwrap_or_default();
+        let ours = self.relay.read_log();
         format!(
             "-- postroad --\n{ours}\n-- provider --\n{}",
             self.provider.postfix.read_log()
@@ -195,19 +173,9 @@ impl SmartHostEnv {
     }
 
     fn send_from_domain(&self, domain: &str) -> Result<()> {
-        let from = format!("web@{domain}");
-        run(Command::new(program()?)
-            .args(["send", "--server", &self.edge, "--from", &from])
-            .args(["--to", "alice@away.test"]))
-        .map(drop)
-    }
-
-    fn run_queue_command(&self, arguments: &[&str]) -> Result<String> {
-        run(Command::new(program()?)
-            .arg("queue")
-            .args(arguments)
-            .arg("--data")
-            .arg(self.dir.path().join("data")))
+        let server = self.relay.smtp_address();
+        let send = format!("send --server {server} --from web@{domain} --to alice@away.test");
+        self.relay.run(&Vec::from_iter(send.split(' '))).map(drop)
     }
 
     fn expect_delivered_count(&self, messages: usize) -> Result<()> {
@@ -216,7 +184,7 @@ impl SmartHostEnv {
         ensure!(
             arrived && count == messages,
             "{count} messages instead of {messages}; {}",
-            self.run_queue_command(&["list"])?
+            self.relay.run(&["queue", "list"])?
         );
         Ok(())
     }
@@ -260,16 +228,18 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
         world.send_from_domain(domain)?;
         let waits = || {
             world
-                .run_queue_command(&["list"])
+                .relay
+                .run(&["queue", "list"])
                 .is_ok_and(|list| list.contains("535"))
         };
         ensure!(
             poll_until(waits),
             "it does not wait: {}",
-            world.run_queue_command(&["list"])?
+            world.relay.run(&["queue", "list"])?
         );
-        let secret = world.dir.path().join("files/secrets/provider/password");
-        fs::write(secret, "second\n")?;
+        world
+            .relay
+            .write_file("secrets/provider/password", "second\n")?;
         // With the new password in place, the message must be retried and delivered without manual
         // action.
         world.expect_delivered_count(SASL_MECHANISMS_AND_DOMAINS.len() + 1)
@@ -282,14 +252,15 @@ fn mail_is_deferred_until_client_certificate_is_trusted() {
         world.send_from_domain("connector.example")?;
         let list = || {
             world
-                .run_queue_command(&["list", "-o", "json"])
+                .relay
+                .run(&["queue", "list", "-o", "json"])
                 .unwrap_or_default()
         };
         let waits = || list().contains("certificate");
         ensure!(poll_until(waits), "it does not wait: {}", list());
         world.expect_delivered_count(0)?;
         for file in ["tls.crt", "tls.key"] {
-            let own = world.dir.path().join("files/secrets/own");
+            let own = world.relay.resource_dir().join("secrets/own");
             fs::copy(world.provider.dir.join("known").join(file), own.join(file))?;
         }
         world.expect_delivered_count(1)

@@ -8,16 +8,16 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::needs::has_programs;
+use harness::net::free_address;
 use harness::postfix::has_postfix;
-use harness::queue::free_address;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 
 use test_support::knot;
 
-use super::SmtpSession;
 use super::next_hops::{MailServerKind, NextHopServer};
 use super::signatures::DkimTestKey;
-use super::world::{relay_domain_yaml, start_postroad_up_with_resolver};
+use super::world::{new_relay, relay_domain_yaml};
 use knot::Knot;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -75,17 +75,11 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
     let enforcing = relay_domain_yaml("strict.test", &strict.address, "");
     let resources = relay_domain_yaml("postfix.test", &postfix.address, "")
         + &enforcing.replace("inbound: {", "inbound: {verification: Enforce, ");
-    let edge = free_address()?;
-    let _up = start_postroad_up_with_resolver(
-        &format!("127.0.0.1:{port}"),
-        &dir.path().join("up"),
-        &edge,
-        &resources,
-    )?;
-    let logs = || {
-        fs::read_to_string(dir.path().join("up/up.log")).unwrap_or_default() + &postfix.read_logs()
-    };
-    for address in [&edge, &postfix.address, &strict.address] {
+    let relay = new_relay(&format!("127.0.0.1:{port}"))?;
+    relay.write_file("world.yaml", resources)?;
+    let (_up, edge) = (relay.start(&[])?, relay.smtp_address().to_string());
+    let logs = || relay.read_log() + &postfix.read_logs();
+    for address in [&postfix.address, &strict.address] {
         ensure!(
             poll_until(|| SmtpSession::open(address).is_ok()),
             "nobody greets:\n{}",

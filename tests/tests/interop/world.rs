@@ -4,14 +4,16 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::child::{Process, run};
+use harness::name_server::nxdomain_server_address;
+use harness::net::free_address;
 use harness::postfix::{Postfix, PostfixConfig};
-use harness::process::node::program;
-use harness::program::start_with_log_file;
-use harness::queue::free_address;
+use harness::program::program;
+use harness::relay::Relay;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 
 use super::conversion::all_mailbox_names;
@@ -38,6 +40,7 @@ pub struct TestEnv {
     // Dropped in this order: the client first, the next hop last, then their files.
     client_postfix: Postfix,
     _middle: Process,
+    pub relay: Relay,
     back: Postfix,
     pub next_hops: Vec<NextHopServer>,
     /// The DKIM key of [`SIGNED_DOMAIN`].
@@ -60,8 +63,9 @@ impl TestEnv {
             .tempdir_in("/var/tmp")?;
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
         let at = |name: &str| dir.path().join(name);
-        let (front_address, edge_address, back_address) =
-            (free_address()?, free_address()?, free_address()?);
+        let relay = new_relay(&nxdomain_server_address())?;
+        let edge_address = relay.smtp_address().to_string();
+        let (front_address, back_address) = (free_address()?, free_address()?);
         let setup = next_hop_config(&at("back"), &back_address, spec)?;
         let back = Postfix::start(&at("back"), &setup, |name| Command::new(name))?;
         let mut next_hops = Vec::new();
@@ -76,15 +80,13 @@ impl TestEnv {
             )?);
         }
         let key = DkimTestKey::new(SIGNED_DOMAIN)?;
-        let secret = at("up/files/secrets/signed");
-        fs::create_dir_all(&secret)?;
-        fs::write(secret.join("private.key"), &key.private)?;
-        let resources = resources_yaml(&back_address, &next_hops, spec);
-        let middle = start_postroad_up(&at("up"), &edge_address, &resources)?;
-        let relayhost = format!(
-            "[127.0.0.1]:{}",
-            edge_address.rsplit(':').next().unwrap_or_default()
-        );
+        relay.write_file("secrets/signed/private.key", &key.private)?;
+        relay.write_file(
+            "world.yaml",
+            resources_yaml(&back_address, &next_hops, spec),
+        )?;
+        let middle = relay.start(&[])?;
+        let relayhost = format!("[127.0.0.1]:{}", relay.smtp_address().port());
         let mut setup = PostfixConfig::new(&front_address)
             .with_parameter("relayhost", &relayhost)
             .with_parameter("myorigin", "front.test")
@@ -96,6 +98,7 @@ impl TestEnv {
         let world = TestEnv {
             client_postfix: front,
             _middle: middle,
+            relay,
             back,
             next_hops,
             key,
@@ -103,10 +106,10 @@ impl TestEnv {
             edge_address,
             dir,
         };
-        let addresses = [&world.front_address, &world.edge_address, &back_address];
+        let addresses = [&world.front_address, &back_address];
         let further = world.next_hops.iter().map(|next_hop| &next_hop.address);
         for address in addresses.into_iter().chain(further) {
-            let listens = || super::SmtpSession::open(address).is_ok();
+            let listens = || SmtpSession::open(address).is_ok();
             ensure!(
                 poll_until(listens),
                 "nobody greets at {address}:\n{}",
@@ -138,7 +141,7 @@ impl TestEnv {
 
     /// Returns all logs, for failure messages.
     pub fn logs(&self) -> String {
-        let ours = fs::read_to_string(self.dir.path().join("up/up.log")).unwrap_or_default();
+        let ours = self.relay.read_log();
         let further: String = self
             .next_hops
             .iter()
@@ -178,15 +181,6 @@ impl TestEnv {
             .args(["-f", "sender@origin.test", "-t", "alice@example.com"])
             .args(["-m", &messages.to_string(), server]))
         .map(|_| ())
-    }
-
-    /// Runs `postroad queue` and returns its output.
-    pub fn run_queue_command(&self, arguments: &[&str]) -> Result<String> {
-        run(Command::new(program()?)
-            .arg("queue")
-            .args(arguments)
-            .arg("--data")
-            .arg(self.dir.path().join("up/data")))
     }
 
     /// Returns the number of messages in a mailbox.
@@ -291,49 +285,9 @@ pub fn relay_domain_yaml(name: &str, target: &str, outbound: &str) -> String {
     )
 }
 
-/// Starts `postroad up` with a resolver that always answers NXDOMAIN.
-pub fn start_postroad_up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
-    start_postroad_up_with_resolver(
-        &harness::name_server::nxdomain_server_address(),
-        dir,
-        edge,
-        resources,
-    )
-}
-
-/// Starts `postroad up` with the given resolver.
-pub fn start_postroad_up_with_resolver(
-    resolver: &str,
-    dir: &Path,
-    edge: &str,
-    resources: &str,
-) -> Result<Process> {
-    start_with_log_file(
-        dir,
-        "up",
-        &mut postroad_up_command(resolver, dir, edge, resources)?,
-    )
-}
-
-/// Returns the `postroad up` command, so that the caller can add arguments.
-pub fn postroad_up_command(
-    resolver: &str,
-    dir: &Path,
-    edge: &str,
-    resources: &str,
-) -> Result<Command> {
-    let files = dir.join("files");
-    fs::create_dir_all(&files)?;
-    fs::write(files.join("world.yaml"), resources)?;
-    let mut command = Command::new(program()?);
-    command
-        .args(["up", "--listen", edge, "--admin-listen", "off"])
-        .args(["--hostname", "postroad.test", "--disk-bytes", "4GiB"])
-        .args(["--resolver", resolver])
-        .arg("-f")
-        .arg(files)
-        .arg("--data")
-        .arg(dir.join("data"))
-        .stdin(Stdio::null());
-    Ok(command)
+/// Prepares a relay named `postroad.test`, whose name server is at `resolver`.
+pub fn new_relay(resolver: &str) -> Result<Relay> {
+    let mut relay = Relay::new(program()?, resolver)?;
+    relay.flags.insert("--hostname", "postroad.test".into());
+    Ok(relay)
 }

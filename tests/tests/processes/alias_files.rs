@@ -44,16 +44,15 @@ async fn applied_alias_files_take_effect_and_leave_no_stale_parts() {
         std::fs::write(files.join("aliases"), format!("{many}{last_line}")).unwrap();
         cluster.run_cli(&["apply", "-f", dir]).await.unwrap()
     };
-    let send = async |id: u64, to: &str| {
-        send_message(edge, "a@b.test", to, &sample_message(id, "a@b.test")).await
-    };
+    let send =
+        |id: u64, to: &str| send_message(edge, "a@b.test", to, &sample_message(id, "a@b.test"));
 
     let applied = apply_with("").await;
     assert!(applied.status.success(), "{}", describe_output(&applied));
-    let reply = send(1, "First.Last999@shop.test").await;
+    let reply = send(1, "First.Last999@shop.test");
     assert!(reply.starts_with("250"), "{reply}");
     wait_for_message(&sink, 1).await;
-    let reply = send(2, "new@shop.test").await;
+    let reply = send(2, "new@shop.test");
     assert!(reply.starts_with("550"), "{reply}");
     let before = stored_parts(&cluster).await;
     let listed = describe_output(&cluster.run_cli(&["get"]).await.unwrap());
@@ -70,7 +69,7 @@ async fn applied_alias_files_take_effect_and_leave_no_stale_parts() {
 
     let applied = apply_with("new: ann@mailboxes.test").await;
     assert!(applied.status.success(), "{}", describe_output(&applied));
-    let reply = send(3, "new@shop.test").await;
+    let reply = send(3, "new@shop.test");
     assert!(reply.starts_with("250"), "{reply}");
     let after = stored_parts(&cluster).await;
     assert!((1..=2).contains(&before.difference(&after).count()));

@@ -5,21 +5,16 @@ use std::path::Path;
 use std::process::Output;
 use std::time::Instant;
 
+use harness::child::combined_output;
 use harness::process::{Cluster, ClusterSpec, FakeNextHop};
+use harness::smtp::SmtpSession;
 use harness::wait::{eventually, poll_until_ok};
 use rcgen::{KeyPair, PKCS_ED25519};
 use rpc::Role;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 
 pub(crate) fn describe_output(output: &Output) -> String {
-    format!(
-        "{}\n{}{}",
-        output.status,
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
+    format!("{}\n{}", output.status, combined_output(output))
 }
 
 fn parse_stdout_json(output: &Output) -> Value {
@@ -44,32 +39,9 @@ pub(crate) fn inbound_domain_yaml(name: &str, domain: &str, port: u16) -> String
 }
 
 /// Sends a message and returns the first rejection, or else the reply to the final dot.
-pub(crate) async fn send_message(edge: u16, from: &str, to: &str, message: &str) -> String {
-    let stream = TcpStream::connect(("127.0.0.1", edge)).await.unwrap();
-    let (read, mut write) = stream.into_split();
-    let mut lines = BufReader::new(read).lines();
-    let mut last = String::new();
-    let commands = [
-        String::new(),
-        "EHLO client.test\r\n".to_owned(),
-        format!("MAIL FROM:<{from}>\r\n"),
-        format!("RCPT TO:<{to}>\r\n"),
-        "DATA\r\n".to_owned(),
-        format!("{message}\r\n.\r\n"),
-    ];
-    for command in commands {
-        write.write_all(command.as_bytes()).await.unwrap();
-        loop {
-            last = lines.next_line().await.unwrap().expect("a reply");
-            if last.as_bytes().get(3) != Some(&b'-') {
-                break;
-            }
-        }
-        if !last.starts_with(['2', '3']) {
-            break;
-        }
-    }
-    last
+pub(crate) fn send_message(edge: u16, from: &str, to: &str, message: &str) -> String {
+    let mut session = SmtpSession::open(("127.0.0.1", edge)).unwrap();
+    session.submit(from, to, message).unwrap()
 }
 
 /// Waits until the fake next hop has received message `id`, and returns the message's first bytes.
@@ -110,7 +82,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     let mut cluster = Cluster::start(spec_with_config_from_queue()).await.unwrap();
     let (files, edges) = (cluster.resources_dir(), cluster.edges.clone());
     let dir = files.to_str().unwrap().to_owned();
-    let refused = send_message(edges[0], "a@b.test", "x@shop.test", "").await;
+    let refused = send_message(edges[0], "a@b.test", "x@shop.test", "");
     assert!(refused.starts_with("550 5.7.1"), "{refused}");
     wait_for_config_sync(&cluster, 7).await;
 
@@ -127,8 +99,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
             "a@b.test",
             "x@shop.test",
             &sample_message(id, "a@b.test"),
-        )
-        .await;
+        );
         assert!(reply.starts_with("250"), "{reply}");
         wait_for_message(&sink, id).await;
     }
@@ -183,8 +154,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
         "a@b.test",
         "x@shop.test",
         &sample_message(9, "a@b.test"),
-    )
-    .await;
+    );
     assert!(reply.starts_with("250"), "{reply}");
     wait_for_message(&sink, 9).await;
 
@@ -210,7 +180,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
         .unwrap();
     assert!(pruned.status.success(), "{}", describe_output(&pruned));
     for edge in &edges {
-        let refused = send_message(*edge, "a@b.test", "x@shop.test", "").await;
+        let refused = send_message(*edge, "a@b.test", "x@shop.test", "");
         assert!(refused.starts_with("550 5.7.1"), "{refused}");
     }
 }
@@ -255,8 +225,7 @@ async fn sealed_dkim_key_reaches_only_delivery_nodes() {
         "a@from.test",
         "x@shop.test",
         &sample_message(1, "a@from.test"),
-    )
-    .await;
+    );
     assert!(reply.starts_with("250"), "{reply}");
     let copy = wait_for_message(&sink, 1).await;
     assert!(

@@ -365,7 +365,7 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     disk.fill().unwrap();
     let process = cluster.node_process(node).unwrap();
     let begun = Instant::now();
-    while process.exit_status().unwrap().is_none() {
+    while process.try_wait().unwrap().is_none() {
         assert!(begun.elapsed() < hang_timeout(), "the node did not stop");
         send_to_many_recipients(edge, &domain, FILLER_MESSAGE_REPLY_TIMEOUT).await;
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use harness::name_server;
-use harness::process::node::program;
+use harness::program::program;
 use serde_json::Value;
 
 use test_support::knot;

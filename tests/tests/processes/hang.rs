@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use harness::child::Signal;
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, NetworkPartition,
     check_delivery, pick_by_test_size,
@@ -78,10 +79,18 @@ async fn paused_and_resumed_leader_loses_no_mail() {
     let mut client = LoadGenerator::start(&cluster.edges, load);
     client.wait_for_acks(count / 10).await.unwrap();
     let victim = cluster.node_leading_most_shards(&admin).await.unwrap();
-    cluster.node_process(&victim).unwrap().pause().unwrap();
+    cluster
+        .node_process(&victim)
+        .unwrap()
+        .signal(Signal::STOP)
+        .unwrap();
     let at = Instant::now();
     tokio::time::sleep(asleep).await;
-    cluster.node_process(&victim).unwrap().resume().unwrap();
+    cluster
+        .node_process(&victim)
+        .unwrap()
+        .signal(Signal::CONT)
+        .unwrap();
     let woke = Instant::now();
     client.wait_until_done().await.unwrap();
     cluster.wait_until_ready(&victim).await.unwrap();

@@ -6,11 +6,11 @@ use anyhow::Result;
 use harness::process::api::{ApiConnection, ApiRequest};
 use harness::process::client::SubmissionOutcome;
 use harness::process::cluster::ApiAccess;
-use harness::process::node::program;
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_queued_once,
     pick_by_test_size,
 };
+use harness::program::program;
 use harness::wait::eventually;
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];

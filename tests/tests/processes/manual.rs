@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use harness::child::run;
 use harness::needs::{can_use, has_programs, has_root};
-use harness::process::node::program;
+use harness::program::program;
 use harness::wait::hang_timeout;
 
 const NAMESPACE_FLAGS: &str = "--mount --net --pid --fork --mount-proc --kill-child";

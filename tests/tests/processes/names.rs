@@ -3,22 +3,20 @@
 
 mod ipv6;
 
-use std::net::SocketAddr;
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::child::run;
+use harness::child::{Process, run};
 use harness::needs::can_use;
-use harness::process::node::{Process, program};
 use harness::process::{FakeNextHop, LoadGenerator, MailWorkload};
+use harness::program::program;
+use harness::relay::Relay;
 use harness::wait::hang_timeout;
 use hickory_resolver::proto::op::ResponseCode;
 
 use test_support::fake_dns::{FakeNameServer, code, records};
 
-/// Environment variable set for the test process inside the namespaces. Its value is a temporary
-/// directory.
+/// Environment variable set for the test process inside the namespaces.
 const INSIDE_ENV_VAR: &str = "POSTROAD_TEST_INSIDE";
 /// Script that brings up loopback, mounts `resolv.conf` and reruns the test.
 const NAMESPACE_SETUP_SCRIPT: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
@@ -51,7 +49,7 @@ fn rerun_in_namespaces(test: &str) {
         .arg(folder.path())
         .arg(std::env::current_exe().unwrap())
         .arg(test)
-        .env(INSIDE_ENV_VAR, folder.path())
+        .env(INSIDE_ENV_VAR, "1")
         .env("POSTROAD_BIN", program().unwrap())
         .status()
         .unwrap();
@@ -59,9 +57,9 @@ fn rerun_in_namespaces(test: &str) {
 }
 
 /// Starts `postroad up` with the system resolver and one domain per target host, all on `port`.
-fn start_relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
-    let files = folder.join("files");
-    std::fs::create_dir(&files).unwrap();
+fn start_relay(hosts: &[&str], port: u16) -> (Relay, Process) {
+    let mut relay = Relay::new(program().unwrap(), "").unwrap();
+    relay.flags.remove("--resolver");
     let domain = |(number, host): (usize, &&str)| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{number}}}\n\
@@ -69,40 +67,17 @@ fn start_relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
         )
     };
     let text: String = hosts.iter().enumerate().map(domain).collect();
-    std::fs::write(files.join("all.yaml"), text).unwrap();
-    let at = |name: &str| folder.join(name).display().to_string();
-    let args = [
-        "up",
-        "--data",
-        &at("data"),
-        "-f",
-        &at("files"),
-        "--hostname",
-        "relay.example",
-        "--listen",
-        "127.0.0.1:2525",
-        "--admin-listen",
-        "127.0.0.1:9090",
-        "--disk-bytes",
-        harness::program::DISK_BYTES_FLAG_VALUE,
-    ];
-    let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-    Process::start(
-        harness::process::node::program().unwrap(),
-        "up",
-        &args,
-        &folder.join("log"),
-        None,
-    )
-    .unwrap()
+    relay.write_file("all.yaml", text).unwrap();
+    let process = relay.start(&["--hostname", "relay.example"]).unwrap();
+    (relay, process)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
-    let Some(folder) = std::env::var_os(INSIDE_ENV_VAR) else {
+    if std::env::var_os(INSIDE_ENV_VAR).is_none() {
         rerun_in_namespaces("names::a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by");
         return;
-    };
+    }
     let names = FakeNameServer::start_on_port(53, |question, _| match question {
         "mx.mail.svc.cluster.local A" => records(&["mx.mail.svc.cluster.local A 127.0.0.1"]),
         "mx.mail.svc.cluster.local AAAA" => records(&[]),
@@ -119,18 +94,18 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
         "mx",
         "mx.mail.svc.cluster.local.",
     ];
-    let mut relay = start_relay(Path::new(&folder), &hosts, sink.port);
+    let (relay, mut process) = start_relay(&hosts, sink.port);
     let domains: Vec<String> = (0..hosts.len())
         .map(|number| format!("d{number}.example"))
         .collect();
     let domains: Vec<&str> = domains.iter().map(String::as_str).collect();
-    let edge: SocketAddr = "127.0.0.1:2525".parse().unwrap();
+
     let mut load = MailWorkload::new(hosts.len() as u64, &domains);
     load.connections = 1;
-    let _client = LoadGenerator::start_with_addresses(vec![edge], load);
+    let _client = LoadGenerator::start_with_addresses(vec![relay.smtp_address()], load);
     let until = Instant::now() + hang_timeout();
     while sink.distinct_message_count() < hosts.len() {
-        relay.check_running().unwrap();
+        process.check_running().unwrap();
         let came = sink.received_by_message_id();
         let missing: Vec<&str> = (0..)
             .zip(hosts)

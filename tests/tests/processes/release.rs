@@ -9,11 +9,11 @@ use anyhow::{Result, ensure};
 use harness::child::run;
 use harness::process::api::{ApiConnection, ApiRequest};
 use harness::process::cluster::ApiAccess;
-use harness::process::node::program;
 use harness::process::{
     Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
     check_queued_once,
 };
+use harness::program::program;
 use harness::wait::hang_timeout;
 
 const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];

@@ -62,14 +62,14 @@ async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
     wait_for_config_sync(&cluster, 3).await;
     postroad(&["apply", "-f", dir, "--seal", seal]).await;
     let text = sample_message(1, "a@from.test");
-    let reply = send_message(edge, "a@from.test", "x@shop.test", &text).await;
+    let reply = send_message(edge, "a@from.test", "x@shop.test", &text);
     assert!(reply.starts_with("250"), "{reply}");
     eventually("a deferral", async || !sink.deferral_times(1).is_empty()).await;
 
     write_resources_file(&files, &other);
     let prune = ["apply", "-f", dir, "--prune", "complete"];
     postroad(&prune).await;
-    let reply = send_message(edge, "a@from.test", "x@shop.test", &text).await;
+    let reply = send_message(edge, "a@from.test", "x@shop.test", &text);
     assert!(
         reply.starts_with("550"),
         "nothing more is accepted: {reply}"

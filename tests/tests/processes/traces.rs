@@ -16,8 +16,8 @@ use harness::needs::has_programs;
 use harness::process::api::{ApiConnection, ApiRequest};
 use harness::process::client::SmtpClientConnection;
 use harness::process::cluster::ApiAccess;
-use harness::process::node::program;
 use harness::process::{Cluster, ClusterSpec, FakeNextHop, FinalDotVerdict};
+use harness::program::program;
 use harness::wait::eventually;
 use serde_json::Value;
 

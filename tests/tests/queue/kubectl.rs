@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gateway::{AccessReviewer, QueueLocator, RbacVerb, RelayTarget, Status, User};
-use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message, free_address};
+use harness::net::free_address;
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
 use harness::wait::hang_timeout;
 use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter};

@@ -3,22 +3,23 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::process::Stdio;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use gateway::{AccessReviewer, RbacVerb, RelayTarget, Status, User};
-use harness::process::node::program;
+use harness::child::Process;
+use harness::http::{Request, Response};
+use harness::program::program;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
-use harness::wait::hang_timeout;
+use harness::wait::{hang_timeout, wait_for};
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
+use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::process::Command;
+
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{sleep, timeout};
 
 use crate::kubectl::FakeKubernetes;
 
@@ -76,24 +77,18 @@ async fn start_port_forward(target: u16) -> Result<(u16, JoinHandle<()>)> {
     Ok((port, task))
 }
 
-async fn http_get(address: &str, path: &str, cookie: &str) -> Result<String> {
-    let mut socket = TcpStream::connect(address).await?;
-    let headers = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
-    let request = format!("GET /{path} HTTP/1.1\r\n{headers}\r\n\r\n");
-    socket.write_all(request.as_bytes()).await?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response).await?;
-    Ok(response)
+fn http_get(address: &str, path: &str, cookie: &str) -> Result<Response> {
+    let request = Request::new("GET", &format!("/{path}")).with("Host", address);
+    request.with("Cookie", cookie).send(address)
 }
 
-async fn wait_for_mail(address: &str, cookie: &str) -> Result<()> {
-    while !http_get(address, "queue", cookie)
-        .await?
-        .contains(RECIPIENT)
-    {
-        sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
+fn wait_for_mail(address: &str, cookie: &str) -> Result<()> {
+    wait_for("the queue page", || {
+        Ok(http_get(address, "queue", cookie)?
+            .body
+            .contains(RECIPIENT)
+            .then_some(()))
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,37 +116,24 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     fs::write(path("kubectl"), FAKE_KUBECTL_SCRIPT)?;
     fs::set_permissions(path("kubectl"), fs::Permissions::from_mode(0o755))?;
     symlink(fs::canonicalize(program()?)?, path("kubectl-postroad"))?;
-    let mut plugin = Command::new(path("kubectl-postroad"))
+    let mut plugin = Command::new(path("kubectl-postroad"));
+    plugin
         .args(["console", "-n", "mail", "--relay", "postroad"])
         .args(["--web-listen", "127.0.0.1:0"])
         .env("PATH", format!("{}:/usr/bin:/bin", dir.path().display()))
-        .current_dir(dir.path())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
-    let mut output = BufReader::new(plugin.stdout.take().context("no output")?).lines();
-    let line = timeout(hang_timeout(), output.next_line()).await??;
-    let link = line
-        .as_deref()
-        .and_then(|line| line.strip_prefix("Console: http://"));
-    let (address, login) = link
-        .and_then(|link| link.split_once('/'))
-        .context("no link")?;
-    let response = http_get(address, login, "").await?;
-    let cookie = response
-        .lines()
-        .find_map(|line| line.strip_prefix("set-cookie: "));
-    let (cookie, _) = cookie
-        .and_then(|text| text.split_once(';'))
-        .context("no cookie")?;
-    timeout(hang_timeout(), wait_for_mail(address, cookie)).await??;
+        .current_dir(dir.path());
+    let (_plugin, output) = Process::start_with_output(&mut plugin)?;
+    let link = output.next_after("Console: http://");
+    let (address, login) = link.split_once('/').context("no link")?;
+    let response = http_get(address, login, "")?;
+    let cookie = response.cookie()?;
+    wait_for_mail(address, cookie)?;
 
     fs::write(path("token"), "second")?;
     *valid.0.lock() = "second";
     fs::write(path("port"), second_port.to_string())?;
     first_forward.abort();
     let _ = first_forward.await;
-    let recovered = timeout(hang_timeout(), wait_for_mail(address, cookie)).await;
-    recovered.context("the console did not recover")??;
+    wait_for_mail(address, cookie).context("the console did not recover")?;
     Ok(queue.stop_node(1).await??)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use bytes::Bytes;
 use events::{Event, EventKind};
-use harness::process::node::program;
+use harness::program::program;
 use harness::queue::{InProcessQueueCluster, QueueClusterOptions};
 use harness::wait::hang_timeout;
 use proto::v1::{ManualPause, PauseRequest, RecordWrite, ReserveRecipientsRequest};

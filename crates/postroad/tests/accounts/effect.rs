@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Output;
 
-use super::{DOMAIN, ResourceDir, combined_output, find_printed_setting};
+use harness::child::combined_output;
+
+use super::{DOMAIN, ResourceDir, find_printed_setting};
 use crate::world::TestEnv;
 
 fn resource_dir_with_domain(env: &TestEnv) -> ResourceDir<'_> {
@@ -29,7 +31,7 @@ fn assert_contains(text: &str, expected: &str) {
 fn each_change_is_in_effect_when_the_command_ends() {
     let env = TestEnv::new(9);
     let files = resource_dir_with_domain(&env);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
     assert_contains(&stdout, "account web is in effect");
     let old = find_printed_setting(&stdout, "password");
@@ -54,7 +56,7 @@ fn a_change_that_the_node_rejects_fails_with_the_cause() {
     env.write_resource_file("old", &DOMAIN.replace("shop", "old"));
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
     let password = find_printed_setting(&stdout, "password");
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     env.write_resource_file("old", "# commented out\n");
     let rejected = |arguments: &[&str]| -> Output {
         let output = files.run_postroad(arguments);

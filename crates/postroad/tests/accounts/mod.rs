@@ -7,6 +7,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
+use harness::child::combined_output;
+
 use crate::world::{MockSmtpServer, TestEnv};
 
 /// A domain whose senders must log in with an account.
@@ -16,11 +18,6 @@ kind: RelayDomain
 metadata: {name: shop}
 spec: {domain: shop.example, outbound: {dkim: {mode: Off}}}
 ";
-
-fn combined_output(output: &Output) -> String {
-    let all = [&output.stdout[..], &output.stderr].concat();
-    String::from_utf8_lossy(&all).into_owned()
-}
 
 /// A directory of resource files that test commands are pointed at with `-f`.
 struct ResourceDir<'a> {
@@ -245,7 +242,7 @@ fn account_with_secret_works_without_leaking_password() {
         "cORRECT-horse-7\r\n",
     )
     .unwrap();
-    let up = env.start_relay_without_files();
+    let up = env.start_without_files(&[]).unwrap();
     let applied = files.run_ok(&["apply"]);
     let got = combined_output(&env.run_postroad(&["get"]));
     assert!(
@@ -283,7 +280,7 @@ fn account_with_secret_works_without_leaking_password() {
         combined_output(&refused)
     );
     assert!(!env.read_log().contains("horse") && !got.contains("horse"));
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]
@@ -301,7 +298,7 @@ fn applied_pools_configure_listener_and_smart_host() {
     );
     fs::write(files.dir.join("pools.yaml"), pools).unwrap();
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
-    let up = env.start_relay_without_files();
+    let up = env.start_without_files(&[]).unwrap();
     files.run_ok(&["apply"]);
     assert!(
         combined_output(&env.run_postroad(&["get", "edgepools"]))
@@ -328,7 +325,7 @@ fn applied_pools_configure_listener_and_smart_host() {
     let sent = command.output().unwrap();
     assert!(sent.status.success(), "{}", combined_output(&sent));
     assert!(String::from_utf8_lossy(&provider.next_message()).contains("with ESMTPSA"));
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! End-to-end tests of `postroad queue ...`.
 
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
+use harness::child::combined_output;
 use harness::wait::{check_time_limit, wait_until};
 
 use crate::queue_list_json;
@@ -17,20 +18,11 @@ const MESSAGE: &[u8] = b"Subject: waits\n\nx\n";
 /// host.
 pub const MESSAGES_TO_TRIGGER_BACKOFF: usize = 6;
 
-fn combined_output(out: &Output) -> String {
-    let (out, err) = (&out.stdout, &out.stderr);
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(out),
-        String::from_utf8_lossy(err)
-    )
-}
-
 /// Waits until the delivery node backs off from the host.
 pub fn wait_for_backoff(env: &TestEnv) {
     let is_dead =
         |line: &str| line.starts_with("postroad_dead_sites_total") && !line.ends_with(" 0");
-    wait_until(|| env.http_get("/metrics").lines().any(is_dead));
+    wait_until(|| env.metrics().lines().any(is_dead));
 }
 
 /// A manual retry must skip the backoff, which could otherwise delay mail to a recovered host by up
@@ -39,7 +31,7 @@ pub fn wait_for_backoff(env: &TestEnv) {
 fn manual_retry_skips_connection_backoff() {
     let port = free_port().unwrap();
     let env = TestEnv::new(port);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
         env.send_message(MESSAGE);
     }
@@ -65,13 +57,13 @@ fn manual_retry_skips_connection_backoff() {
     }
     // The shortest backoff is longer than 10 s, so faster delivery proves that it was skipped.
     check_time_limit("the retry", started.elapsed(), Duration::from_secs(10)).unwrap();
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]
 fn queue_commands_normalize_addresses_and_respond_consistently() {
     let env = TestEnv::new(free_port().unwrap());
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     env.send_message(MESSAGE);
     let found = |selection: &[&str]| {
         queue_list_json(&env, selection)["items"]
@@ -151,13 +143,13 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
             "{arguments:?}"
         );
     }
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]
 fn commands_say_that_a_killed_up_is_not_running() {
     let env = TestEnv::new(9);
-    env.start_relay(&[]).kill();
+    env.start(&[]).unwrap().kill();
     for command in [
         "status",
         "queue summary",
@@ -177,8 +169,8 @@ fn commands_say_that_a_killed_up_is_not_running() {
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(json["nodes"][0]["error"].is_string(), "{json}");
 
-    // Commands still reach a running `start_relay` whose lock file is missing.
-    let _up = env.start_relay(&[]);
+    // Commands still reach a running `postroad up` whose lock file is missing.
+    let _up = env.start(&[]).unwrap();
     std::fs::remove_file(env.data_dir().join("LOCK")).unwrap();
     let summary = env.run_postroad(&["queue", "summary"]);
     assert!(summary.status.success(), "{}", combined_output(&summary));

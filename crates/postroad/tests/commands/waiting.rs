@@ -4,10 +4,10 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
+use harness::child::combined_output;
 use harness::wait::{wait_for_text, wait_until};
 use serde_json::Value;
 
-use super::combined_output;
 use crate::queue_list_json;
 use crate::world::{MockSmtpServer, TestEnv};
 
@@ -78,7 +78,7 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
         smart_host_yaml(sink.port, "")
     );
     let env = two_tenant_env(&hosts, "");
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     send_tenant_messages(&env, "a", "bob@slow.example", 9);
     sink.next_message();
     wait_for_output(&env, &["queue", "summary"], &["8 waiting, 0 leased"]);
@@ -121,7 +121,7 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
     take_back("drop");
     wait_for_summary_count(&env, "messages", 0);
     assert!(sink.is_silent_for(Duration::ZERO));
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn why_command_shows_count_and_error_per_route() {
         &smart_host_yaml(closed, ""),
         &smart_host_yaml(silent_port, ""),
     );
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     assert_eq!(
         combined_output(&env.run_postroad(&["why"])),
         "no mail is waiting\n"
@@ -200,7 +200,7 @@ fn why_command_shows_count_and_error_per_route() {
 #[test]
 fn why_command_reports_failed_dns_lookup() {
     let env = two_tenant_env("", "");
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     // The name server of these tests answers SERVFAIL.
     send_tenant_messages(&env, "a", "bob@else.example", 1);
     wait_for_output(&env, &["queue", "list", "-o", "json"], &["\"attempts\": 1"]);
@@ -208,13 +208,13 @@ fn why_command_reports_failed_dns_lookup() {
     let why = run_and_parse_json(&env, &["why", "else.example"]);
     assert_eq!(why["last_error"], reason, "{why}");
     assert!(why["constraint"].is_object(), "{why}");
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]
 fn a_selection_that_can_match_nothing_gets_a_warning() {
     let env = two_tenant_env(&smart_host_yaml(free_port().unwrap(), ""), "");
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     wait_for_output(
         &env,
         &["pause", "gmail"],
@@ -242,5 +242,5 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
     // mail.
     let empty = env.run_postroad(&["queue", "drop", "--tenant", "", "--yes"]);
     assert_eq!(empty.status.code(), Some(2));
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }

@@ -1,34 +1,31 @@
 //! Tests of config status reporting, and of the config used while the new one is invalid.
 
-use std::process::Output;
-
+use harness::child::combined_output;
 use harness::wait::{wait_for_text, wait_until};
 
 use crate::world::{MockSmtpServer, TestEnv};
 
-fn combined_output(output: &Output) -> String {
-    let all = [&output.stdout[..], &output.stderr].concat();
-    String::from_utf8_lossy(&all).into_owned()
-}
-
 /// Waits until the `/readyz` response contains `text`, and returns the response.
 fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
-    wait_for_text(|| env.http_get("/readyz"), |ready| ready.contains(text))
+    wait_for_text(
+        || env.http_get("/readyz").unwrap().body,
+        |ready| ready.contains(text),
+    )
 }
 
 #[test]
 fn emptied_file_is_reported_and_previous_config_stays() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     let file = env.resource_dir().join("domain.yaml");
     let declared = std::fs::read(&file).unwrap();
     std::fs::write(&file, "").unwrap();
     let ready = wait_for_readyz(&env, "the previous configuration is in use");
-    assert!(ready.starts_with("HTTP/1.1 200"), "{ready}");
+    assert!(env.http_get("/readyz").unwrap().is_success(), "{ready}");
     assert!(ready.contains("domain.yaml is now empty"), "{ready}");
     let unusable = |count: u8| {
-        let metrics = env.http_get("/metrics");
+        let metrics = env.metrics();
         let mut lines = metrics.lines();
         let line = lines.find(|line| line.starts_with("postroad_config_unusable_count{"));
         assert!(line.unwrap().ends_with(&format!(" {count}")), "{line:?}");
@@ -38,15 +35,15 @@ fn emptied_file_is_reported_and_previous_config_stays() {
     sink.next_message();
     std::fs::write(&file, declared).unwrap();
     wait_for_readyz(&env, "ready\n");
-    wait_until(|| !env.http_get("/readyz").contains("previous"));
+    wait_until(|| !env.http_get("/readyz").unwrap().body.contains("previous"));
     unusable(0);
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 #[test]
 fn apply_and_get_report_actual_state() {
     let env = TestEnv::new(9);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     let dir = env.resource_dir();
     let dir = dir.to_str().unwrap();
     wait_for_config_status(&env, 0, "");
@@ -101,7 +98,7 @@ fn apply_and_get_report_actual_state() {
     let pruned = env.run_postroad(&[&prune[..], &["--yes"]].concat());
     assert!(pruned.status.success(), "{}", combined_output(&pruned));
     assert!(!combined_output(&env.run_postroad(&["get"])).contains("RelayDomain/default/d"));
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }
 
 /// Repeats `config status` until it exits with `code`, lists both nodes and prints `text`. Returns
@@ -121,7 +118,7 @@ fn wait_for_config_status(env: &TestEnv, code: i32, text: &str) -> String {
 #[test]
 fn both_status_commands_show_a_rejected_directory() {
     let env = TestEnv::new(9);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     wait_for_config_status(&env, 0, "");
     env.write_resource_file("broken", "kind: [");
     let cause = "broken.yaml, line 1";
@@ -157,7 +154,7 @@ fn a_missing_secret_is_reported_by_the_role_that_needs_it() {
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                 spec: {egress: {smartHost: {host: smtp.example, auth: {secretName: provider}}}}\n";
     env.write_resource_file("pool", pool);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let shown = wait_for_config_status(&env, 1, "delivery node up rejected");
     assert!(!shown.contains("edge node up rejected"), "{shown}");
 }

@@ -16,7 +16,7 @@ fn log_and_report_attribute_later_events_to_the_account() {
     let (secret, password) = (env.resource_dir().join("secrets/web"), "cORRECT-horse-7");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("password"), password).unwrap();
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     send_numbered_message(&env, "carol@example.org", 1);
     let line = format!(
         "send --server {} --user web@default --from app@example.com --to dave@example.net",

@@ -6,10 +6,11 @@ mod reputation;
 mod tags;
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::Instant;
 
+use harness::child::Process;
 use harness::wait::hang_timeout;
 use serde_json::Value;
 
@@ -60,7 +61,7 @@ fn assert_command_fails(env: &TestEnv, command: &str, code: i32, reason: &str) {
 #[test]
 fn documented_history_queries_match_their_output() {
     let env = env_with_history(7);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let bob = send_numbered_message(&env, "bob@example.net", 17);
     until(&env, "log --result deferred", |text| text.contains(&bob));
     run_and_parse_json(&env, &format!("queue retry {bob}"));
@@ -161,24 +162,15 @@ fn documented_history_queries_match_their_output() {
     );
 }
 
-/// A `log --follow` process that is killed on drop.
-struct LogFollowProcess(Child);
-
-impl Drop for LogFollowProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn follow_prints_events_once_and_exits_on_closed_pipe() {
     let env = env_with_history(7);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     let first = send_numbered_message(&env, "carol@example.org", 1);
     let mut command = env.postroad_command(&split_arguments("log --follow --result accepted"));
-    let mut follower = LogFollowProcess(command.stdout(Stdio::piped()).spawn().unwrap());
-    let lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
+    let mut follower =
+        Process::start_disposable("log", command.stdout(Stdio::piped()), None).unwrap();
+    let lines = BufReader::new(follower.child().stdout.take().unwrap()).lines();
     let (sender, printed) = mpsc::channel();
     std::thread::spawn(move || {
         lines
@@ -192,21 +184,21 @@ fn follow_prints_events_once_and_exits_on_closed_pipe() {
     next_is(first);
     next_is(send_numbered_message(&env, "carol@example.org", 2));
     up.kill();
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     next_is(send_numbered_message(&env, "carol@example.org", 3));
 
     let began = Instant::now();
-    while follower.0.try_wait().unwrap().is_none() {
+    while follower.try_wait().unwrap().is_none() {
         assert!(began.elapsed() < hang_timeout(), "it outlives its reader");
         send_numbered_message(&env, "carol@example.org", 4);
     }
-    assert!(follower.0.wait().unwrap().success());
+    assert!(follower.try_wait().unwrap().unwrap().success());
 }
 
 #[test]
 fn queue_show_needs_no_history() {
     let env = env_with_history(0);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let id = send_numbered_message(&env, "carol@example.org", 1);
     let expected = format!("message {id}\nfinished: delivered\n");
     until(&env, &format!("queue show {id}"), |text| text == expected);
@@ -221,7 +213,7 @@ fn trace_and_log_name_the_address_that_got_redirected_mail() {
     let cluster = std::fs::read_to_string(env.resource_dir().join("postroad.yaml")).unwrap();
     let delivery = "delivery: {onlyTo: [example.net], redirectTo: qa@example.net}, events:";
     env.write_resource_file("postroad", &cluster.replace("events:", delivery));
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let id = send_numbered_message(&env, "carol@example.org,ann@example.net", 1);
     let text = until(&env, &format!("trace {id}"), |text| {
         text.contains("(finished)")

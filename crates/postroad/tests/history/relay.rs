@@ -3,12 +3,8 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-
-use harness::wait::hang_timeout;
 
 use crate::world::TestEnv;
 
@@ -56,25 +52,8 @@ pub fn send_numbered_message(env: &TestEnv, to: &str, number: u32) -> String {
 
 /// Sends a message with these header lines, and returns its queue id.
 pub fn send_with_header(env: &TestEnv, to: &str, lines: &str) -> String {
-    let line = format!(
-        "send --stdin --hostname client.example --server {} --from app@example.com --to {to}",
-        env.smtp_address()
-    );
-    let mut child = env
-        .postroad_command(&split_arguments(&line))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
     let message = format!("From: app@example.com\n{lines}\nHello.\n");
-    child
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(message.as_bytes())
-        .unwrap();
-    let stdout = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
-    stdout.split_once("queued as ").expect(&stdout).1[..26].to_owned()
+    env.send("app@example.com", to, message.as_bytes())
 }
 
 pub fn split_arguments(line: &str) -> Vec<&str> {
@@ -86,20 +65,7 @@ pub fn split_arguments(line: &str) -> Vec<&str> {
 /// Repeats a command until it succeeds and `is_wanted` accepts its output. Returns that output.
 #[track_caller]
 pub fn until(env: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
-    let began = Instant::now();
-    loop {
-        let out = env.run_postroad(&split_arguments(command));
-        let text = String::from_utf8(out.stdout).unwrap();
-        if out.status.success() && is_wanted(&text) {
-            return text;
-        }
-        assert!(
-            began.elapsed() < hang_timeout(),
-            "{command} printed:\n{text}{}",
-            String::from_utf8_lossy(&out.stderr)
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    env.run_until(&split_arguments(command), is_wanted).unwrap()
 }
 
 fn start_mock_server() -> u16 {

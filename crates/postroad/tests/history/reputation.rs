@@ -1,18 +1,16 @@
 //! An account that sends to unknown addresses is held, until a person releases or drops its mail.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::process::Stdio;
 
+use harness::http::{FORM, Request};
 use harness::wait::wait_until;
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
 
 use super::relay::{env_with_history, split_arguments, until};
 use super::{assert_command_fails, run_and_parse_json};
-use crate::console_login::KillOnDropChild;
-use crate::dev::send_and_read_to_end;
+use crate::console_login::start_console;
 use crate::http_api::call;
 use crate::world::TestEnv;
 
@@ -83,7 +81,7 @@ impl Relay {
         let name = format!("postroad_sender_{name}{{");
         let (label, value) = (format!("sender=\"{sender}\""), format!("}} {value}"));
         wait_until(|| {
-            let metrics = self.env.http_get("/metrics");
+            let metrics = self.env.metrics();
             let mut series = metrics.lines().filter(|line| line.starts_with(&name));
             series.any(|line| line.contains(&label) && line.ends_with(&value))
         });
@@ -102,27 +100,15 @@ impl Relay {
 
     /// Returns the console's Reputation page, and the response to its Drop button.
     fn drop_in_console(&self) -> (String, String) {
-        let arguments = ["console", "--web-listen", "127.0.0.1:0"];
-        let mut command = self.env.postroad_command(&arguments);
-        let mut console = KillOnDropChild(command.stdout(Stdio::piped()).spawn().unwrap());
-        let mut lines = BufReader::new(console.0.stdout.take().unwrap()).lines();
-        let line = lines.next().unwrap().unwrap();
-        let link = line.strip_prefix("Console: http://").expect(&line);
-        let (address, login) = link.split_at(link.find('/').unwrap());
-        let request = |target: &str, cookie: &str, form: &str| {
-            let request = format!(
-                "{target} HTTP/1.1\r\nHost: {address}\r\nOrigin: http://{address}\r\n\
-                 Cookie: {cookie}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{form}",
-                form.len()
-            );
-            send_and_read_to_end(address, false, &request)
-        };
-        let response = request(&format!("GET {login}"), "", "");
-        let (_, cookie) = response.split_once("set-cookie: ").expect(&response);
-        let (cookie, _) = cookie.split_once(';').unwrap();
+        let (_console, address, login) = start_console(&self.env);
+        let send = |request: Request| request.with("Host", &address).send(&address).unwrap();
+        let response = send(Request::new("GET", &login));
+        let cookie = response.cookie().unwrap();
+        let page = send(Request::new("GET", "/reputation").with("Cookie", cookie));
         let form = "sender=default/account/web@default&action=drop&confirm=on";
-        let page = request("GET /reputation", cookie, "");
-        (page, request("POST /reputation/end", cookie, form))
+        let click = Request::post("/reputation/end", FORM, form.into()).with("Cookie", cookie);
+        let response = send(click.with("Origin", &format!("http://{address}")));
+        (page.body, response.header)
     }
 }
 
@@ -134,7 +120,7 @@ fn unknown_addresses(batch: &str) -> Vec<String> {
 fn an_account_that_sends_to_unknown_addresses_is_held_and_others_are_not() {
     let relay = Relay::new();
     let env = &relay.env;
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
 
     relay.send_by_http("web", &unknown_addresses("first"));
     relay.wait_for_gauge("held", "web@default", 1);
@@ -142,7 +128,7 @@ fn an_account_that_sends_to_unknown_addresses_is_held_and_others_are_not() {
     assert_eq!(relay.listed_account()["bounces"], 4);
 
     up.kill();
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     relay.send_by_smtp("web", "carol@example.org");
     relay.send_by_http("web", &unknown_addresses("held"));
     relay.send_by_smtp("shop", "frank@example.org");

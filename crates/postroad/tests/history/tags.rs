@@ -33,7 +33,7 @@ fn labels_and_send_times_are_shown_and_survive_a_crash() {
         "domain",
         &domain.replace("dkim:", "recordSubject: true, dkim:"),
     );
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     let header = format!(
         "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\n{}",
         code_block("text")
@@ -47,7 +47,7 @@ fn labels_and_send_times_are_shown_and_survive_a_crash() {
         text.lines().count() == 2
     });
     up.kill();
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
 
     let command = format!("trace <{tagged}@email.amazonses.com>");
     let text = until(&env, &command, |text| text.contains("relayed."));

@@ -73,7 +73,7 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
     unpack_fixture(release, name, &env);
     std::fs::rename(env.data_dir().with_file_name(dir), env.data_dir()).unwrap();
 
-    let up = env.start_relay_without_files();
+    let up = env.start_without_files(&[]).unwrap();
     let documents = env.run_postroad(&["get", "-o", "json"]);
     let documents: serde_json::Value = serde_json::from_slice(&documents.stdout).unwrap();
     assert_eq!(documents["documents"].as_array().unwrap().len(), 5);
@@ -102,7 +102,7 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
     if release >= 2 {
         assert_account_and_suppressions(release, &env);
     }
-    assert!(up.stop().success());
+    up.stop().unwrap();
     // Messages whose senders got no reply may have arrived too. Drain them, so that the check of
     // the next data directory does not see them.
     while !sink.is_silent_for(Duration::from_millis(200)) {}

@@ -5,13 +5,14 @@ use std::fs;
 use std::net::TcpStream;
 
 use free_port::free_port;
+use harness::child::Process;
 use harness::needs::has_programs;
 use harness::wait::wait_until;
 use serde_json::{Value, json};
 
 use super::unpack_fixture;
 use crate::http_api::call;
-use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// When the scheduled message is due, in Unix milliseconds: 2027-01-26T13:29:17Z.
 const SEND_TIME_MS: u64 = 1_800_970_157_000;
@@ -39,14 +40,14 @@ impl Release {
     }
 
     /// Starts the relay, with free ports in place of those in its resources.
-    fn start(&self, arguments: &[&str]) -> RelayProcess {
+    fn start(&self, arguments: &[&str]) -> Process {
         let text = fs::read_to_string(self.env.resource_dir().join("relay.yaml")).unwrap();
         let text = text
             .replace("23901", &self.env.smtp_address().port().to_string())
             .replace("23902", &self.hop.port.to_string())
             .replace("23903", &self.http_port.to_string());
         self.env.write_resource_file("relay", &text);
-        let relay = self.env.start_relay(arguments);
+        let relay = self.env.start(arguments).unwrap();
         wait_until(|| TcpStream::connect(("127.0.0.1", self.http_port)).is_ok());
         relay
     }
@@ -56,9 +57,7 @@ impl Release {
     }
 
     fn run(&self, arguments: &[&str]) -> String {
-        let output = self.env.run_postroad(arguments);
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        self.env.run(arguments).unwrap()
     }
 
     /// Returns the status and body of the response to a request that is retried while the relay

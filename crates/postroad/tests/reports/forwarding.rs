@@ -1,10 +1,8 @@
 //! Forwarded mail: its envelope sender, seal and route, and the way back for its bounces.
 
-use std::io::{BufReader, Write};
-use std::net::TcpStream;
 use std::process::Output;
 
-use super::hop::{MockNextHop, RecordedDeliveryAttempt, read_crlf_line};
+use super::hop::{MockNextHop, RecordedDeliveryAttempt};
 use super::{ACCEPTS_7BIT_ONLY, RECIPIENT_REJECTING_CONFIG, submit_over_smtp};
 use crate::world::TestEnv;
 
@@ -40,15 +38,11 @@ pub(super) fn sender_of(attempt: &RecordedDeliveryAttempt) -> &str {
 
 /// Returns the reply to the last of `commands`.
 fn last_reply(env: &TestEnv, commands: &[&str]) -> String {
-    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
-    let mut lines = BufReader::new(socket.try_clone().unwrap());
-    let mut reply = read_crlf_line(&mut lines).unwrap();
-    for command in ["HELO client.example"].iter().chain(commands) {
-        let line = format!("{command}\r\n");
-        socket.write_all(line.as_bytes()).unwrap();
-        reply = read_crlf_line(&mut lines).unwrap();
-    }
-    reply
+    let mut session = env.smtp_session();
+    let commands = ["HELO client.example"].iter().chain(commands);
+    commands.fold(String::new(), |_, command| {
+        session.send_command(command).unwrap()
+    })
 }
 
 fn reply_to_rcpt(env: &TestEnv, recipient: &str) -> String {
@@ -95,7 +89,7 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
     ];
     let domains = domains.map(|(name, spec)| relay_domain(&format!("{name}.example"), &spec));
     env.write_resource_file("domains", &domains.concat());
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     let forward = |from: &str, to: &str, hop: &MockNextHop| {
         submit_over_smtp(&env, from, to, MESSAGE);
         hop.next_attempt()
@@ -136,7 +130,7 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
     // Without verification, no field of the sender's may stand in for our results.
     let unverified = forward("ann@origin.example", "info@quiet.example", &club);
     assert!(!unverified.content.contains("ARC-"), "{unverified:?}");
-    let metrics = env.http_get("/metrics");
+    let metrics = env.metrics();
     for counted in [
         "{outcome=\"sealed\"} 4",
         "{outcome=\"no_key\"} 1",
@@ -152,8 +146,8 @@ fn forwarded_mail_is_rewritten_and_sealed_and_its_bounce_returns() {
     assert!(!club.next_attempt().content.contains("DKIM-Signature:"));
 
     // The key outlives the process.
-    up.stop();
-    let _up = env.start_relay(&[]);
+    up.stop().unwrap();
+    let _up = env.start(&[]).unwrap();
     let bounce = forward("", &srs.to_lowercase(), &shop);
     assert_eq!(sender_of(&bounce), "");
     assert_eq!(bounce.rcpt, "RCPT TO:<ann@origin.example>");
@@ -193,7 +187,7 @@ fn an_srs_address_yields_no_other_and_carries_limited_mail() {
     let outbound = outbound_through(&hop, "{mode: 'Off'}");
     let spec = format!("aliases: {{catchAll: [bob@away.example]}}, inbound: {{}}, {outbound}");
     env.write_resource_file("domains", &relay_domain("shop.example", &spec));
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let srs_address_of = |sender: &str| {
         submit_over_smtp(&env, sender, "info@shop.example", &message_from(sender));
         sender_of(&hop.next_attempt()).to_owned()
@@ -242,7 +236,7 @@ fn forwarding_lends_no_spf_to_forgeries_and_reveals_no_archive() {
         in_tenant("other", &forwarding("other.example", never, &hop)),
     ];
     env.write_resource_file("domains", &domains.concat());
-    let _up = env.start_relay(&["--hostname", "mx.strict.example"]);
+    let _up = env.start(&["--hostname", "mx.strict.example"]).unwrap();
     let (ann, boss, cat) = (
         "ann@origin.example",
         "boss@strict.example",
@@ -317,7 +311,7 @@ fn mail_of_another_tenant_is_signed_for_its_author_and_bounced_by_the_forwarder(
     ];
     env.write_resource_file("domains", &domains.concat());
     // Without a qualified hostname, a bounce comes from one of the tenant's domains.
-    let _up = env.start_relay(&["--hostname", "15b0717dc4c2"]);
+    let _up = env.start(&["--hostname", "15b0717dc4c2"]).unwrap();
     let ann = "ann@bank.example";
 
     submit_over_smtp(&env, ann, "info@club.example", &message_from(ann));
@@ -367,7 +361,7 @@ fn the_next_owner_of_a_domain_signs_no_forwarded_mail_or_bounce_of_the_last() {
     );
     env.write_resource_file("bank", &in_tenant("last", &bank("{mode: 'Off'}")));
     // Without a qualified hostname, a bounce comes from the tenant's domain.
-    let start = || env.start_relay(&["--hostname", "15b0717dc4c2"]);
+    let start = || env.start(&["--hostname", "15b0717dc4c2"]).unwrap();
     let up = start();
     let run = |arguments: &[&str]| {
         let output = env.run_postroad(arguments);
@@ -384,7 +378,7 @@ fn the_next_owner_of_a_domain_signs_no_forwarded_mail_or_bounce_of_the_last() {
     let list = || env.run_postroad(&["queue", "list", "--sender=<>"]);
     let has_bounce = |it: Output| String::from_utf8_lossy(&it.stdout).contains("bank.example");
     assert!(std::iter::repeat_with(list).take(10_000).any(has_bounce));
-    up.stop();
+    up.stop().unwrap();
 
     let signing = "{mode: Imported, keys: [{selector: s1, secretName: rsa}]}";
     env.write_resource_file("bank", &bank(signing));

@@ -1,10 +1,8 @@
 //! Tests of the DSNs sent for messages with several recipients.
 
-use std::io::{BufReader, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
-use super::hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
+use super::hop::{MockNextHop, MockNextHopConfig};
 use super::{ACCEPTS_7BIT_ONLY, domain};
 use crate::world::TestEnv;
 
@@ -15,8 +13,6 @@ const REJECTS_UNKNOWN_USER: MockNextHopConfig = MockNextHopConfig {
 
 /// Submits one message and asserts that every SMTP command is accepted.
 fn submit_message(env: &TestEnv, mail: &str, recipients: &[String]) {
-    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
-    let mut lines = BufReader::new(socket.try_clone().unwrap());
     let rcpt = recipients.iter().map(|to| format!("RCPT TO:{to}"));
     let mut commands = vec![
         "EHLO client.example".to_owned(),
@@ -25,20 +21,8 @@ fn submit_message(env: &TestEnv, mail: &str, recipients: &[String]) {
     commands.extend(rcpt);
     commands.push("DATA".into());
     commands.push("Subject: to many\r\n\r\nx\r\n.".into());
-    for line_text in std::iter::once(String::new()).chain(commands) {
-        if !line_text.is_empty() {
-            socket
-                .write_all(format!("{line_text}\r\n").as_bytes())
-                .unwrap();
-        }
-        let last = loop {
-            let line = read_crlf_line(&mut lines).unwrap();
-            if line.as_bytes().get(3) != Some(&b'-') {
-                break line;
-            }
-        };
-        assert!(last.starts_with(['2', '3']), "{line_text}: {last}");
-    }
+    let reply = env.smtp_session().send_until_refused(&commands).unwrap();
+    assert!(reply.starts_with("250"), "{reply}");
 }
 
 /// One message must cause one bounce, rather than one for each domain that rejects it.
@@ -54,7 +38,7 @@ fn failures_at_many_domains_cause_one_bounce() {
         declared += &domain(&format!("d{n}.example"), &rejecting_hop);
     }
     env.write_resource_file("domains", &declared);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let to: Vec<String> = (0..12).map(|n| format!("<bob@d{n}.example>")).collect();
     submit_message(&env, "<alice@shop.example>", &to);
     let report = sender.next_attempt().content;
@@ -79,7 +63,7 @@ fn recipients_of_two_tenants_are_accepted_in_one_transaction() {
         "metadata: {name: theirs, namespace: team-b}",
     );
     env.write_resource_file("theirs", &declared);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let to = ["<bob@example.com>", "<carol@theirs.example>"].map(String::from);
     submit_message(&env, "<alice@else.example>", &to);
     assert!(ours.next_attempt().content.contains("Subject: to many"));
@@ -96,7 +80,7 @@ fn dsn_follows_the_notify_parameter() {
     let env = TestEnv::new(accepting_hop.port);
     let declared = domain("shop.example", &sender) + &domain("dead.example", &rejecting_hop);
     env.write_resource_file("domains", &declared);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let to = [
         "<bob@example.com> NOTIFY=SUCCESS ORCPT=rfc822;bob@old.example",
         "<eve@dead.example> NOTIFY=NEVER",

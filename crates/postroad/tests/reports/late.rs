@@ -1,18 +1,14 @@
 //! Late bounces and complaints, from the signed return path to events and suppressions.
 
-use std::io::{BufReader, Write};
-use std::net::TcpStream;
-use std::sync::Arc;
 use std::time::Duration;
 
 use events::{EventFilter, EventKind};
+use harness::child::Process;
 use harness::wait::wait_until;
-use rpc::client::ClientConfig;
-use rpc::{NodeTls, QueueClient};
 
-use super::hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
+use super::hop::{MockNextHop, MockNextHopConfig};
 use super::{ACCEPTS_7BIT_ONLY, RECIPIENT_REJECTING_CONFIG, submit_over_smtp};
-use crate::world::{RelayProcess, TestEnv};
+use crate::world::TestEnv;
 
 const SENDER_ADDRESS: &str = "ann@shop.example";
 const RECIPIENT_ADDRESS: &str = "bob@example.com";
@@ -31,7 +27,7 @@ struct FeedbackTestRelay {
 impl FeedbackTestRelay {
     /// Starts the relay and sends one test message. Returns the fixture, the `up` process and that
     /// message's signed return path.
-    fn start(sender_server_config: MockNextHopConfig) -> (FeedbackTestRelay, RelayProcess, String) {
+    fn start(sender_server_config: MockNextHopConfig) -> (FeedbackTestRelay, Process, String) {
         let (remote, sender_server_config) = (
             MockNextHop::start(ACCEPTS_7BIT_ONLY),
             MockNextHop::start(sender_server_config),
@@ -52,7 +48,7 @@ impl FeedbackTestRelay {
                 remote.port
             ),
         );
-        let up = env.start_relay(&[]);
+        let up = env.start(&[]).unwrap();
         let relay = FeedbackTestRelay {
             env,
             recipient_server: remote,
@@ -84,15 +80,8 @@ impl FeedbackTestRelay {
 
     /// Returns the RCPT reply codes that a sender that may not relay gets for these recipients.
     fn rcpt_reply_codes(&self, recipients: &[&str]) -> String {
-        let mut socket = TcpStream::connect(self.env.smtp_address()).unwrap();
-        let mut lines = BufReader::new(socket.try_clone().unwrap());
-        read_crlf_line(&mut lines).unwrap();
-        let mut ask = |command: &str| {
-            socket
-                .write_all(format!("{command}\r\n").as_bytes())
-                .unwrap();
-            read_crlf_line(&mut lines).unwrap()[..3].to_owned()
-        };
+        let mut session = self.env.smtp_session();
+        let mut ask = |command: &str| session.send_command(command).unwrap()[..3].to_owned();
         ask("HELO client.example");
         ask("MAIL FROM:<victim@example.com>");
         let codes = recipients.iter().map(|to| ask(&format!("RCPT TO:<{to}>")));
@@ -114,25 +103,19 @@ impl FeedbackTestRelay {
 
     fn wait_for_feedback_count(&self, outcome: &str, count: u32) {
         let wanted = format!("postroad_feedback_messages_total{{outcome=\"{outcome}\"}} {count}\n");
-        wait_until(|| self.env.http_get("/metrics").contains(&wanted));
+        wait_until(|| self.env.metrics().contains(&wanted));
     }
 
     /// Returns `KIND RECIPIENT` for each event in the message history whose kind is in `kinds`.
     fn list_history_events(&self, kinds: &[EventKind]) -> Vec<String> {
-        let data = self.env.data_dir();
-        let up: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(data.join("up.json")).unwrap()).unwrap();
-        let config = ClientConfig {
-            endpoints: vec![format!("127.0.0.1:{}", up["nodes"][0]["client_port"])],
-            tls: Arc::new(NodeTls::load(&data.join("pki/admin")).unwrap()),
-            name: "test".into(),
-        };
         let filter = EventFilter {
             kinds: kinds.into(),
             ..EventFilter::default()
         };
         let find = async {
-            QueueClient::new(config)
+            self.env
+                .admin_client()
+                .unwrap()
                 .history()
                 .find_events(&filter, 100)
                 .await
@@ -264,13 +247,13 @@ fn a_complaint_puts_the_sender_domain_on_hold() {
     let complaint = build_complaint_message(path).replace("xxx@example.com", to);
     relay.submit_as_external_sender(FEEDBACK_LOOP_ADDRESS, &complaint);
     relay.wait_for_feedback_count("recorded", 1);
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\n\
                    metadata: {name: postroad}\n\
                    spec: {reputation: {minRecipients: 1, minComplaints: 1, holdDomains: true}}\n";
     relay.env.write_resource_file("cluster", cluster);
-    let _up = relay.env.start_relay(&[]);
+    let _up = relay.env.start(&[]).unwrap();
     wait_until(|| {
         let list = relay.env.run_postroad(&["reputation", "list"]).stdout;
         let words = ["domain shop.example", " held ", "1 complaints for 1 "];
@@ -282,12 +265,12 @@ fn a_complaint_puts_the_sender_domain_on_hold() {
 #[test]
 fn a_complaint_does_not_suppress_a_redirected_recipient() {
     let (relay, up, path) = FeedbackTestRelay::start(ACCEPTS_7BIT_ONLY);
-    assert!(up.stop().success());
+    up.stop().unwrap();
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
                    spec: {access: {networks: [127.0.0.0/8]},\n  \
                    delivery: {onlyTo: [bounces.shop.example], redirectTo: qa@example.com}}\n";
     relay.env.write_resource_file("cluster", cluster);
-    let _up = relay.env.start_relay(&[]);
+    let _up = relay.env.start(&[]).unwrap();
     wait_until(|| relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250");
     // Retry, because the delivery node may start with the previous configuration.
     wait_until(|| {
@@ -341,11 +324,11 @@ fn a_return_path_domain_makes_no_open_relay_and_no_backscatter() {
 #[test]
 fn a_bounce_reaches_the_sender_after_a_restart_without_history() {
     let (relay, up, path) = FeedbackTestRelay::start(ACCEPTS_7BIT_ONLY);
-    assert!(up.stop().success());
+    up.stop().unwrap();
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
                    spec: {events: {days: 0}, access: {networks: [127.0.0.0/8]}}\n";
     relay.env.write_resource_file("cluster", cluster);
-    let _up = relay.env.start_relay(&[]);
+    let _up = relay.env.start(&[]).unwrap();
     wait_until(|| relay.rcpt_reply_codes(&[FEEDBACK_LOOP_ADDRESS]) == "250");
     relay.assert_forwarded_to_sender(&path, &build_bounce_message(RECIPIENT_ADDRESS));
     relay.submit_as_external_sender(

@@ -1,8 +1,5 @@
 //! Tests of the relay's hostname and of the DSNs that it sends.
 
-use std::io::{BufReader, Write};
-use std::net::TcpStream;
-
 use crate::world::TestEnv;
 
 mod forwarding;
@@ -12,7 +9,7 @@ mod late;
 mod own_mail;
 
 use harness::wait::wait_until;
-use hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
+use hop::{MockNextHop, MockNextHopConfig};
 
 const ACCEPTS_7BIT_ONLY: MockNextHopConfig = MockNextHopConfig {
     offers_8bitmime: false,
@@ -34,32 +31,19 @@ fn domain(relay_domain_yaml: &str, hop: &MockNextHop) -> String {
 
 /// Submits a message and returns the server's greeting and the queue id.
 fn submit_over_smtp(env: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
-    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
-    let mut lines = BufReader::new(socket.try_clone().unwrap());
-    let mut reply = || loop {
-        let line = read_crlf_line(&mut lines).unwrap();
-        if line.as_bytes().get(3) != Some(&b'-') {
-            break line;
-        }
-    };
-    let greeting = reply();
-    let mut last = String::new();
-    let content = format!("{content}\r\n.");
-    for command in [
-        "EHLO client.example",
-        &format!("MAIL FROM:<{from}> BODY=8BITMIME"),
-        &format!("RCPT TO:<{to}>"),
-        "DATA",
-        &content,
-    ] {
-        socket
-            .write_all(format!("{command}\r\n").as_bytes())
-            .unwrap();
-        last = reply();
-        assert!(last.starts_with(['2', '3']), "{command}: {last}");
-    }
-    let id = last.split(' ').find(|word| word.len() == 26);
-    (greeting, id.unwrap_or_default().to_owned())
+    let mut session = env.smtp_session();
+    let reply = session
+        .send_until_refused(&[
+            "EHLO client.example",
+            &format!("MAIL FROM:<{from}> BODY=8BITMIME"),
+            &format!("RCPT TO:<{to}>"),
+            "DATA",
+            &format!("{content}\r\n."),
+        ])
+        .unwrap();
+    assert!(reply.starts_with("250"), "{reply}");
+    let id = reply.split(' ').find(|word| word.len() == 26);
+    (session.greeting, id.unwrap_or_default().to_owned())
 }
 
 const POOLS_YAML: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
@@ -75,7 +59,7 @@ fn pool_hostnames_from_files_are_used() {
     let env = TestEnv::new(hop.port);
     env.write_resource_file("pools", POOLS_YAML);
     for flag in ["15b0717dc4c2", "relay.example"] {
-        let up = env.start_relay(&["--hostname", flag]);
+        let up = env.start(&["--hostname", flag]).unwrap();
         let (greeting, _) =
             submit_over_smtp(&env, "a@else.example", "b@example.com", "Subject: x\r\n");
         assert!(greeting.starts_with("220 smtp.shop.example "), "{greeting}");
@@ -83,7 +67,7 @@ fn pool_hostnames_from_files_are_used() {
         assert_eq!(attempt.ehlo_name, "mail.shop.example");
         let by = "\tby smtp.shop.example with ESMTP";
         assert!(attempt.content.contains(by), "{}", attempt.content);
-        up.stop();
+        up.stop().unwrap();
     }
 }
 
@@ -98,7 +82,7 @@ fn cluster_hostname_is_used_in_greeting_ehlo_and_bounces() {
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
                    spec: {hostname: ' Post.Bücher.example. '}\n";
     env.write_resource_file("cluster", cluster);
-    let _up = env.start_relay(&["--hostname", "localhost"]);
+    let _up = env.start(&["--hostname", "localhost"]).unwrap();
     let name = "post.xn--bcher-kva.example";
     let (greeting, _) = submit_over_smtp(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert!(greeting.starts_with(&format!("220 {name} ")), "{greeting}");
@@ -123,7 +107,7 @@ fn bounce_never_requires_8bitmime() {
     );
     let env = TestEnv::new(rejecting_hop.port);
     env.write_resource_file("sender", &domain("shop.example", &sender));
-    let _up = env.start_relay(&["--hostname", "15b0717dc4c2"]);
+    let _up = env.start(&["--hostname", "15b0717dc4c2"]).unwrap();
     let content = format!("Subject: Grüße {}\r\nX: \u{1F4EC}\r\n", "ü".repeat(400));
     submit_over_smtp(&env, "a@shop.example", "b@example.com", &content);
     // Without a usable hostname, the relay uses its IP address and a domain of the tenant.
@@ -151,7 +135,7 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
     );
     let env = TestEnv::new(rejecting_hop.port);
     env.write_resource_file("sender", &domain("shop.example", &sender));
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let (_, id) = submit_over_smtp(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert_eq!(id.len(), 26);
     // Wait for the rejected attempts to deliver the message and then its bounce.
@@ -170,7 +154,7 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
         "{line}"
     );
     assert!(line.contains("report=") && line.contains("5.1.1"), "{line}");
-    let metrics = env.http_get("/metrics");
+    let metrics = env.metrics();
     assert!(
         metrics.contains("postroad_reports_undelivered_total 1"),
         "{metrics}"
@@ -186,7 +170,7 @@ fn call_forward_rejects_unknown_recipient() {
     let asks = "inbound: {recipients: {mode: CallForward}, ";
     let declared = domain("shop.example", &hop).replace("inbound: {", asks);
     env.write_resource_file("asks", &declared);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let server = env.smtp_address().to_string();
     let (from, to) = ("forged@else.example", "eve@shop.example");
     let sent = env.run_postroad(&["send", "--server", &server, "--from", from, "--to", to]);

@@ -1,12 +1,13 @@
 //! The relay's own mail: where bounces go, and who is told when they fail.
 
+use harness::child::Process;
 use harness::wait::wait_until;
 use serde_json::Value;
 
 use super::forwarding::{in_tenant, message_from, relay_domain, sender_of};
 use super::hop::MockNextHop;
 use super::{ACCEPTS_7BIT_ONLY, RECIPIENT_REJECTING_CONFIG, submit_over_smtp};
-use crate::world::{RelayProcess, TestEnv};
+use crate::world::TestEnv;
 
 const OUTBOUND: &str = "outbound: {networks: [127.0.0.1/32], dkim: {mode: 'Off'}}";
 /// An address whose server refuses all mail.
@@ -25,20 +26,20 @@ fn resource(kind: &str, spec: &str) -> String {
 
 struct Relay {
     env: TestEnv,
-    _process: RelayProcess,
+    _process: Process,
     _refusing: MockNextHop,
 }
 
 impl Relay {
     /// Starts a relay for which `example.com` refuses all mail.
     fn start(resources: &[String]) -> Relay {
-        Relay::start_with(resources, |env| env.start_relay(&[]))
+        Relay::start_with(resources, |env| env.start(&[]).unwrap())
     }
 
     /// Like [`Relay::start`], with the configuration stored in the queue.
     fn start_and_apply(resources: &[String]) -> Relay {
         Relay::start_with(resources, |env| {
-            let process = env.start_relay_without_files();
+            let process = env.start_without_files(&[]).unwrap();
             let dir = env.resource_dir();
             let apply = ["apply", "-f", dir.to_str().unwrap()];
             wait_until(|| env.run_postroad(&apply).status.success());
@@ -52,7 +53,7 @@ impl Relay {
         })
     }
 
-    fn start_with(resources: &[String], start: impl FnOnce(&TestEnv) -> RelayProcess) -> Relay {
+    fn start_with(resources: &[String], start: impl FnOnce(&TestEnv) -> Process) -> Relay {
         let refusing = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
         let env = TestEnv::new(refusing.port);
         env.write_resource_file("more", &resources.concat());
@@ -282,7 +283,7 @@ fn the_postmaster_hears_of_some_undeliverable_bounces_of_own_senders() {
         relay.send("noreply@shop.example", GONE);
     }
     relay.events(undelivered, 16);
-    let metrics = relay.env.http_get("/metrics");
+    let metrics = relay.env.metrics();
     for line in [
         "postroad_reports_undelivered_total 16\n",
         "postroad_postmaster_notices_total{outcome=\"limited\"} 5\n",

@@ -39,12 +39,12 @@ fn data_directory_is_private_regardless_of_umask() {
     rustix::process::umask(rustix::fs::Mode::empty());
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     env.send_message(b"Subject: x\n\nbody\n");
     sink.next_message();
     assert!(list_paths_recursively(&env.data_dir()).len() > 20);
     assert_eq!(non_private_paths(&env.data_dir()), [] as [PathBuf; 0]);
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
     // Make everything world-readable, as an earlier version left it, and check that a restart makes
     // it private again.
@@ -52,9 +52,9 @@ fn data_directory_is_private_regardless_of_umask() {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     assert_eq!(non_private_paths(&env.data_dir()), [] as [PathBuf; 0]);
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
     let out = env.dir.path().join("pki");
     let made = env.run_postroad(&[
@@ -75,7 +75,7 @@ fn data_directory_is_private_regardless_of_umask() {
 #[test]
 fn key_errors_name_the_file_and_never_leak_the_key() {
     let env = TestEnv::new(MockSmtpServer::start().port);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let dir = env.dir.path().join("keys");
     std::fs::create_dir_all(dir.join("secrets/s")).unwrap();
     let declare = |keys: &str| {

@@ -87,10 +87,10 @@ fn unknown_tenant_or_unsupported_wildcard_warns() {
 #[test]
 fn an_entry_stops_mail_that_already_waits_on_a_delivery_node() {
     let relay = SuppressionTestRelay::new();
-    assert!(relay.start_and_wait_until_ready().stop().success());
+    relay.start_and_wait_until_ready().stop().unwrap();
     let slow = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = slow.local_addr().unwrap().port().to_string();
-    let _up = relay.place.start_relay(&["--smtp-port", &port]);
+    let _up = relay.place.start(&["--smtp-port", &port]).unwrap();
     relay.send_message(SENDER_ADDRESS, "bob@[127.0.0.1]");
     // Once the delivery node connects, the message has passed the suppression check and waits for
     // the greeting.

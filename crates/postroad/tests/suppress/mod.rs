@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use events::{BounceOrComplaint, Event, EventDetail, EventKind, Reason};
+use harness::child::Signal;
 use harness::wait::wait_until;
 use resource::SuppressionSettings;
-use rustix::process::{Pid, Signal, kill_process};
 use suppression::{DAY_MS, SuppressionChecker, SuppressionStatus, apply_bounce_or_complaint};
 
 use relay::{SENDER_ADDRESS, SuppressionTestRelay};
@@ -41,7 +41,7 @@ fn suppressed_recipient_bounces_and_others_get_the_message() {
         );
     };
     check();
-    assert!(up.stop().success());
+    up.stop().unwrap();
     let _up = relay.start_process();
     check();
 
@@ -83,7 +83,10 @@ fn event_from_yesterday(kind: EventKind, recipient: &str) -> Event {
 async fn second_day_bounce_suppresses_except_for_inbound_domains() {
     let relay = SuppressionTestRelay::new();
     let _up = relay.start_and_wait_until_ready();
-    let (queue, settings) = (relay.admin_queue_client(), SuppressionSettings::default());
+    let (queue, settings) = (
+        relay.place.admin_client().unwrap(),
+        SuppressionSettings::default(),
+    );
     for address in ["gone@example.com", "gone@[127.0.0.1]"] {
         let first = event_from_yesterday(EventKind::LateBounce, address);
         for _ in 0..2 {
@@ -120,7 +123,7 @@ async fn second_day_bounce_suppresses_except_for_inbound_domains() {
 /// Returns a suppression checker that has loaded the keys of the suppression entries from all
 /// shards.
 async fn synced_suppression_checker(relay: &SuppressionTestRelay) -> Arc<SuppressionChecker> {
-    let queue = relay.admin_queue_client();
+    let queue = relay.place.admin_client().unwrap();
     queue.records_client().shard_numbers().await.unwrap();
     wait_until(|| queue.records_client().is_supported());
     let checker = Arc::new(SuppressionChecker::new(queue));
@@ -176,17 +179,16 @@ async fn without_a_leader_only_listed_recipients_wait() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_survives_an_unanswered_call() {
     let relay = SuppressionTestRelay::new();
-    let up = relay.start_and_wait_until_ready();
+    let mut up = relay.start_and_wait_until_ready();
     relay.run_command("suppress add bob@else.example");
     let checker = synced_suppression_checker(&relay).await;
     let listed = [checker
         .check_local_cache("default", "bob@else.example")
         .unwrap()];
-    let pid = Pid::from_raw(up.process_id().try_into().unwrap()).unwrap();
-    kill_process(pid, Signal::STOP).unwrap();
+    up.signal(Signal::STOP).unwrap();
     let resume = async {
         tokio::time::sleep(Duration::from_secs(6)).await;
-        kill_process(pid, Signal::CONT).unwrap();
+        up.signal(Signal::CONT).unwrap();
     };
     let (found, ()) = tokio::join!(checker.confirm_with_queue(&listed), resume);
     assert!(
@@ -284,7 +286,7 @@ async fn a_million_entries() {
         .map(|n| format!("user{n}@[127.0.0.1]"))
         .collect();
     let file = relay.write_csv(&addresses.join("\n"));
-    let (start, before) = (Instant::now(), resident_memory_mib(up.process_id()));
+    let (start, before) = (Instant::now(), resident_memory_mib(up.pid()));
     assert!(
         relay
             .run_command(&format!("suppress import {file}"))
@@ -293,7 +295,7 @@ async fn a_million_entries() {
     println!(
         "import: {:?}; `up` grew from {before:.0} to {:.0} MiB",
         start.elapsed(),
-        resident_memory_mib(up.process_id())
+        resident_memory_mib(up.pid())
     );
 
     let (start, before) = (Instant::now(), resident_memory_mib(std::process::id()));

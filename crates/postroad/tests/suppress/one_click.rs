@@ -2,11 +2,11 @@
 
 use std::net::TcpStream;
 
+use harness::http::Request;
 use harness::wait::wait_until;
 use serde_json::{Value, json};
 
 use super::relay::{SENDER_ADDRESS, SuppressionTestRelay};
-use crate::dev::send_and_read_to_end;
 use crate::http_api::call;
 
 const GUIDE: &str = include_str!("../../../../docs/guides/unsubscribe.md");
@@ -86,7 +86,7 @@ fn links_arrive_over_several_connections_and_work_after_a_restore() {
             value: Some(vec![7; 32].into()),
             ..Default::default()
         };
-        let records = new.admin_queue_client().records_client();
+        let records = new.place.admin_client().unwrap().records_client();
         records.write(0, vec![replace], Vec::new()).await.unwrap();
     });
     let kept = new.run_command(&restore);
@@ -119,11 +119,14 @@ fn only_a_post_unsubscribes_and_only_from_one_class() {
     };
     let post_form = |path: &str, body: &str| post(path, "application/x-www-form-urlencoded", body);
 
-    let request = format!("GET {path}?{FORM} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    let page = send_and_read_to_end(&address, false, &request);
-    for part in ["HTTP/1.1 200", "no-store", "<form method=\"post\">"] {
-        assert!(page.contains(part), "{page}");
-    }
+    let page = Request::new("GET", &format!("{path}?{FORM}"))
+        .send(&address)
+        .unwrap();
+    assert!(
+        page.status == 200 && page.header.contains("no-store"),
+        "{page:?}"
+    );
+    assert!(page.body.contains("<form method=\"post\">"), "{page:?}");
     assert_eq!(call(&address, &format!("PUT {path}"), "", FORM).0, 405);
     assert_eq!(post_form(path, ""), 400);
     assert_eq!(post_form(path, &FORM.repeat(200)), 413);

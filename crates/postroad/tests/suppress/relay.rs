@@ -3,14 +3,13 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 
+use harness::child::Process;
 use harness::wait::{hang_timeout, wait_until};
-use rpc::client::ClientConfig;
-use rpc::{NodeTls, QueueClient};
 use serde_json::Value;
 
-use crate::world::{RelayProcess, TestEnv};
+use crate::world::TestEnv;
 
 pub const SENDER_ADDRESS: &str = "app@example.com";
 
@@ -47,7 +46,7 @@ impl SuppressionTestRelay {
 
     /// Starts the relay and waits until every shard accepts suppressions. A new cluster must first
     /// upgrade its storage format.
-    pub fn start_and_wait_until_ready(&self) -> RelayProcess {
+    pub fn start_and_wait_until_ready(&self) -> Process {
         let up = self.start_process();
         let rows: Vec<String> = (0..40).map(|n| format!("{n}@else.example")).collect();
         let file = self.write_csv(&rows.join("\n"));
@@ -60,9 +59,10 @@ impl SuppressionTestRelay {
         up
     }
 
-    pub fn start_process(&self) -> RelayProcess {
+    pub fn start_process(&self) -> Process {
         self.place
-            .start_relay(&["--smtp-port", &self.port.to_string()])
+            .start(&["--smtp-port", &self.port.to_string()])
+            .unwrap()
     }
 
     /// Writes `text` to `list.csv` in the test directory and returns the file's path.
@@ -74,11 +74,7 @@ impl SuppressionTestRelay {
 
     /// Runs a command, asserts that it succeeds and returns its standard output.
     pub fn run_command(&self, command: &str) -> String {
-        let out = self
-            .place
-            .run_postroad(&command.split(' ').collect::<Vec<_>>());
-        assert!(out.status.success(), "{command}: {out:?}");
-        String::from_utf8(out.stdout).unwrap()
+        self.place.run(&Vec::from_iter(command.split(' '))).unwrap()
     }
 
     pub fn list_suppressions(&self, flags: &str) -> Vec<Value> {
@@ -106,17 +102,6 @@ impl SuppressionTestRelay {
         let (to, content) = self.next_delivered_message();
         assert_eq!(to, SENDER_ADDRESS, "{content}");
         content
-    }
-
-    pub fn admin_queue_client(&self) -> QueueClient {
-        let data = self.place.data_dir();
-        let up: Value =
-            serde_json::from_slice(&std::fs::read(data.join("up.json")).unwrap()).unwrap();
-        QueueClient::new(ClientConfig {
-            endpoints: vec![format!("127.0.0.1:{}", up["nodes"][0]["client_port"])],
-            tls: Arc::new(NodeTls::load(&data.join("pki/admin")).unwrap()),
-            name: "test".into(),
-        })
     }
 }
 

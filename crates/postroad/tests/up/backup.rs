@@ -2,9 +2,6 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
-
-use harness::wait::hang_timeout;
 
 use crate::world::{MockSmtpServer, TestEnv};
 
@@ -12,15 +9,7 @@ use crate::world::{MockSmtpServer, TestEnv};
 /// its storage format.
 #[track_caller]
 fn run_until_success(env: &TestEnv, arguments: &[&str]) -> String {
-    let deadline = Instant::now() + hang_timeout();
-    loop {
-        let output = env.run_postroad(arguments);
-        if output.status.success() {
-            return String::from_utf8(output.stdout).unwrap();
-        }
-        assert!(Instant::now() < deadline, "{output:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    env.run_until(arguments, |_| true).unwrap()
 }
 
 #[test]
@@ -29,7 +18,7 @@ fn a_backup_says_that_applied_configuration_is_not_included() {
     let env = TestEnv::new(sink.port);
     let (path, files) = (env.dir.path().join("backup.tar.gz"), env.resource_dir());
     let (path, files) = (path.to_str().unwrap(), files.to_str().unwrap());
-    let _up = env.start_relay_without_files();
+    let _up = env.start_without_files(&[]).unwrap();
     run_until_success(&env, &["apply", "-f", files]);
     let saved = run_until_success(&env, &["backup", path, "-f", files]);
     for expected in [
@@ -68,7 +57,7 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
             from_flag,
         ],
     );
-    let up = old.start_relay(&[]);
+    let up = old.start(&[]).unwrap();
     for tenant in ["default", "shop"] {
         run_until_success(
             &old,
@@ -92,7 +81,7 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
     let import = ["restore", file, "--suppressions"];
     assert_eq!(new.run_postroad(&import).status.code(), Some(3));
 
-    let _up = new.start_relay(&[]);
+    let _up = new.start(&[]).unwrap();
     run_until_success(&new, &import);
     assert_eq!(
         run_until_success(&new, &["suppress", "export", "-A"]),

@@ -1,15 +1,14 @@
 //! Tests of `delivery.catch`, which diverts outgoing mail to `postroad inbox`, with two tenants.
 
-use std::io::{BufRead, BufReader};
-use std::process::Stdio;
 use std::time::Duration;
 
 use free_port::free_port;
+use harness::child::Process;
+use harness::http::Request;
 use harness::wait::{wait_for_text, wait_until};
 use serde_json::Value;
 
 use crate::commands::{MESSAGES_TO_TRIGGER_BACKOFF, wait_for_backoff};
-use crate::dev::{KillOnDropChild, send_and_read_to_end};
 use crate::world::{MockSmtpServer, TestEnv};
 
 /// The HTTP Basic credentials `shop:one`, in base64.
@@ -27,11 +26,7 @@ const INVALID_BASIC_AUTH_VALUES: [&str; 3] = [
 
 /// Starts `postroad inbox` on the SMTP port `port` (0 picks a free one). Returns the process, its
 /// SMTP port and its web address.
-fn start_inbox(
-    env: &TestEnv,
-    port: u16,
-    tenants: &[(&str, &str)],
-) -> (KillOnDropChild, u16, String) {
+fn start_inbox(env: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (Process, u16, String) {
     let passwords = env.dir.path().join("passwords");
     std::fs::create_dir(&passwords).unwrap();
     for (tenant, password) in tenants {
@@ -40,13 +35,8 @@ fn start_inbox(
     let arguments =
         format!("inbox --passwords passwords --listen 127.0.0.1:{port} --web-listen 127.0.0.1:0");
     let mut command = env.postroad_command(&arguments.split(' ').collect::<Vec<_>>());
-    command.current_dir(env.dir.path()).stdout(Stdio::piped());
-    let mut inbox = KillOnDropChild(command.spawn().unwrap());
-    let mut lines = BufReader::new(inbox.0.stdout.take().unwrap()).lines();
-    let mut next = |label: &str| {
-        let line = lines.next().unwrap().unwrap();
-        line.strip_prefix(label).expect(&line).to_owned()
-    };
+    let (inbox, lines) = Process::start_with_output(command.current_dir(env.dir.path())).unwrap();
+    let next = |label: &str| lines.next_after(label);
     let (port, web) = (next("SMTP   127.0.0.1:"), next("Web    http://"));
     let web = web.strip_suffix("/inbox").unwrap().to_owned();
     (inbox, port.parse().unwrap(), web)
@@ -69,21 +59,19 @@ fn configure_catch_inbox(env: &TestEnv, port: u16) {
 }
 
 fn submit_with_header(env: &TestEnv, to: &str, header: &str) {
-    let session = format!(
-        "EHLO client.example\r\nMAIL FROM:<a@elsewhere.example>\r\nRCPT TO:<{to}>\r\n\
-         DATA\r\n{header}\r\n\r\nHello\r\n.\r\nQUIT\r\n"
-    );
-    let replies = send_and_read_to_end(&env.smtp_address().to_string(), true, &session);
-    assert!(replies.contains("queued as"), "{replies}");
+    let content = format!("{header}\r\n\r\nHello");
+    let reply = env
+        .smtp_session()
+        .submit("a@elsewhere.example", to, &content)
+        .unwrap();
+    assert!(reply.contains("queued as"), "{reply}");
 }
 
 /// Sends an HTTP GET request and returns the status code and body.
-fn http_get(web: &str, login: &str, path: &str) -> (String, String) {
-    let headers = format!("Host: localhost\r\nAuthorization: Basic {login}");
-    let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n\r\n");
-    let response = send_and_read_to_end(web, false, &request);
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().to_owned(), body.to_owned())
+fn http_get(web: &str, login: &str, path: &str) -> (u16, String) {
+    let request = Request::new("GET", path).with("Authorization", &format!("Basic {login}"));
+    let response = request.send(web).unwrap();
+    (response.status, response.body)
 }
 
 #[test]
@@ -91,7 +79,7 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
     let (sink, port) = (MockSmtpServer::start(), free_port().unwrap());
     let env = TestEnv::new(sink.port);
     configure_catch_inbox(&env, port);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
         submit_with_header(&env, "ann@example.com", "Subject: caught");
     }
@@ -130,7 +118,7 @@ fn each_tenant_sees_only_its_own_caught_mail() {
         );
         write_resource(&env, tenant, &domain);
     }
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     for tenant in ["shop", "blog"] {
         // Forge the inbox header field, which must not move the message into the inbox of tenant
         // `shop`.
@@ -148,10 +136,10 @@ fn each_tenant_sees_only_its_own_caught_mail() {
         assert_eq!(list["total"], 1, "{list}");
         assert_eq!(list["messages"][0]["Subject"], tenant);
         let id = list["messages"][0]["ID"].as_str().unwrap();
-        assert_eq!(http_get(&web, login, &format!("/inbox/{id}")).0, "200");
+        assert_eq!(http_get(&web, login, &format!("/inbox/{id}")).0, 200);
     }
     for login in INVALID_BASIC_AUTH_VALUES {
-        assert_eq!(http_get(&web, login, "/api/v1/messages").0, "401");
+        assert_eq!(http_get(&web, login, "/api/v1/messages").0, 401);
     }
 
     // Check that only the message to the address in `onlyTo` reaches the real next hop, and that no

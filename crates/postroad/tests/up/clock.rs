@@ -1,10 +1,10 @@
-//! `start_relay` with a wall clock that is wrong. A preloaded library shifts the clock of that
+//! `postroad up` with a wall clock that is wrong. A preloaded library shifts the clock of that
 //! process only.
 
 use std::process::Command;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use harness::wait::{hang_timeout, wait_for_text};
+use harness::wait::wait_for_text;
 
 use crate::MESSAGE;
 use crate::world::{MockSmtpServer, TestEnv};
@@ -37,7 +37,7 @@ fn env_with_shiftable_clock(target_port: u16) -> TestEnv {
     cc.args(["-shared", "-fPIC", "-o"])
         .args([&library, &source]);
     assert!(cc.status().unwrap().success());
-    env.env = vec![("LD_PRELOAD", library), ("DAYS_AHEAD", days)];
+    env.env = vec![("LD_PRELOAD", library.into()), ("DAYS_AHEAD", days.into())];
     env
 }
 
@@ -47,15 +47,8 @@ fn set_clock_days_ahead(env: &TestEnv, days: usize) {
 
 /// Repeats a command until it succeeds, and returns its output.
 fn run_until_success(env: &TestEnv, command: &str) -> String {
-    let until = Instant::now() + hang_timeout();
-    loop {
-        let out = env.run_postroad(&command.split(' ').collect::<Vec<_>>());
-        if out.status.success() {
-            return String::from_utf8(out.stdout).unwrap();
-        }
-        assert!(Instant::now() < until, "{out:?}\n{}", env.read_log());
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    env.run_until(&Vec::from_iter(command.split(' ')), |_| true)
+        .unwrap()
 }
 
 fn send_message(env: &TestEnv, to: &str) {
@@ -78,13 +71,13 @@ fn days_until_item_timestamp(env: &TestEnv, field: &str) -> u64 {
 #[test]
 fn a_start_with_the_clock_ahead_deletes_nothing() {
     let mut env = env_with_shiftable_clock(free_port::free_port().unwrap());
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     send_message(&env, "before@example.com");
     run_until_success(&env, "suppress add gone@else.example --days 2");
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
     set_clock_days_ahead(&env, 30);
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     wait_for_text(
         || env.read_log(),
         |text| text.contains("the system clock jumped forward"),
@@ -95,10 +88,10 @@ fn a_start_with_the_clock_ahead_deletes_nothing() {
         || run_until_success(&env, "trace --to before@example.com"),
         |text| text.contains("accepted"),
     );
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
     env.env.clear();
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     env.send_message(MESSAGE);
     assert_eq!(days_until_item_timestamp(&env, "expires_ms"), 5);
     assert!(run_until_success(&env, "suppress list").contains("gone@else.example"));
@@ -114,7 +107,7 @@ fn clock_correction_needs_no_restart() {
     let env = env_with_shiftable_clock(sink.port);
     // This is the first start, so the certificates and cluster time begin in the future.
     set_clock_days_ahead(&env, 400);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     set_clock_days_ahead(&env, 0);
     send_message(&env, "after@example.com");
     sink.next_message();

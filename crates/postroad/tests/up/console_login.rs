@@ -1,37 +1,28 @@
-//! Login tests for the web console of `postroad console` and `start_relay`.
+//! Login tests for the web console of `postroad console` and `postroad up`.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::process::{Child, Stdio};
-
-use rustix::process::{Pid, Signal, kill_process};
+use harness::child::{Process, Signal};
+use harness::http::{Request, Response};
+use harness::wait::hang_timeout;
 
 use crate::world::{MockSmtpServer, TestEnv};
 
-/// A child process that is killed on drop.
-pub struct KillOnDropChild(pub Child);
-
-impl Drop for KillOnDropChild {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts `postroad console`. Returns it, its address and the path of its login link.
+pub fn start_console(env: &TestEnv) -> (Process, String, String) {
+    let mut command = env.postroad_command(&["console", "--web-listen", "127.0.0.1:0"]);
+    let (console, lines) = Process::start_with_output(&mut command).unwrap();
+    let link = lines.next_after("Console: http://");
+    let (address, login) = link.split_at(link.find('/').unwrap());
+    (console, address.to_owned(), login.to_owned())
 }
 
-fn http_get(address: &str, path: &str, host: &str, cookie: &str) -> String {
-    let mut socket = TcpStream::connect(address).unwrap();
-    let headers = format!("Host: {host}\r\nCookie: {cookie}\r\nConnection: close");
-    let request = format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n");
-    socket.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
-    response
+fn http_get(address: &str, path: &str, host: &str, cookie: &str) -> Response {
+    let request = Request::new("GET", path).with("Host", host);
+    request.with("Cookie", cookie).send(address).unwrap()
 }
 
 #[track_caller]
-fn assert_http_status(response: &str, status: u16) {
-    let expected = format!("HTTP/1.1 {status} ");
-    assert!(response.starts_with(&expected), "{response}");
+fn assert_http_status(response: &Response, status: u16) {
+    assert_eq!(response.status, status, "{response:?}");
 }
 
 #[test]
@@ -39,29 +30,22 @@ fn the_printed_link_logs_one_browser_in() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
     let up_address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
-    let _up = env.start_relay(&["--web-listen", &up_address]);
+    let _up = env.start(&["--web-listen", &up_address]).unwrap();
     assert_http_status(&http_get(&up_address, "/", &up_address, ""), 401);
 
-    let mut command = env.postroad_command(&["console", "--web-listen", "127.0.0.1:0"]);
-    let mut console = KillOnDropChild(command.stdout(Stdio::piped()).spawn().unwrap());
-    let mut line = String::new();
-    let mut stdout = BufReader::new(console.0.stdout.take().unwrap());
-    stdout.read_line(&mut line).unwrap();
-    let link = line.trim_end().strip_prefix("Console: http://");
-    let link = link.unwrap_or_else(|| panic!("no link in {line:?}"));
-    let (address, login) = link.split_at(link.find('/').unwrap());
+    let (mut console, address, login) = start_console(&env);
+    let (address, login) = (&*address, &*login);
 
     assert_http_status(&http_get(address, "/queue", address, ""), 401);
     let response = http_get(address, login, address, "");
     assert_http_status(&response, 303);
-    let (_, cookie) = response.split_once("set-cookie: ").unwrap();
-    let (cookie, _) = cookie.split_once(';').unwrap();
+    let cookie = response.cookie().unwrap();
     let page = http_get(address, "/queue", address, cookie);
     assert_http_status(&page, 200);
-    assert!(page.contains("<h1>Queue</h1>"), "{page}");
+    assert!(page.body.contains("<h1>Queue</h1>"), "{page:?}");
     assert_http_status(&http_get(address, "/queue", "other.example", cookie), 403);
     assert_http_status(&http_get(address, login, address, ""), 401);
 
-    kill_process(Pid::from_child(&console.0), Signal::INT).unwrap();
-    assert!(console.0.wait().unwrap().success());
+    console.signal(Signal::INT).unwrap();
+    assert!(console.wait(hang_timeout(), || true).unwrap().success());
 }

@@ -14,7 +14,7 @@ fn reading_content_is_authorized_exact_and_logged() {
     let next_hop = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut env = TestEnv::new(next_hop.local_addr().unwrap().port());
     env.env.push(("POSTROAD_LOG", "info".into()));
-    let _up = env.start_relay(&["--log-format", "json"]);
+    let _up = env.start(&["--log-format", "json"]).unwrap();
     // Make the message larger than one 1 MiB read range, with distinct lines so that misplaced
     // ranges are detected.
     let filler: String = (0..20_000).map(|n| format!("{n:070}\n")).collect();

@@ -1,4 +1,4 @@
-//! Tests that a message whose delivery repeatedly crashes `start_relay` is held, and that no other
+//! Tests that a message whose delivery repeatedly crashes `postroad up` is held, and that no other
 //! message is.
 
 use std::io::{BufRead, BufReader, Write};
@@ -44,7 +44,7 @@ fn a_message_that_keeps_crashing_up_is_held() {
     );
     env.write_resource_file("other", &other);
 
-    let mut up = env.start_relay(&[]);
+    let mut up = env.start(&[]).unwrap();
     let server = env.smtp_address();
     for to in ["other@example.org", "crash@example.com"] {
         let send = format!("send --server {server} --from a@elsewhere.example --to {to}");
@@ -65,7 +65,7 @@ fn a_message_that_keeps_crashing_up_is_held() {
         // in its own shard.
         env.run_postroad(&retry);
         up.kill();
-        up = env.start_relay(&[]);
+        up = env.start(&[]).unwrap();
     }
     let list = || crate::queue_list_json(&env, &[]).to_string();
     wait_for_text(list, |list| list.contains("crashed repeatedly"));

@@ -1,24 +1,14 @@
 //! `postroad dev`, from an empty directory to messages in the inbox.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
+use std::process::Command;
 
-use harness::wait::{hang_timeout, wait_for_text};
+use harness::child::{Process, run};
+use harness::http::Request;
+use harness::smtp::SmtpSession;
+use harness::wait::wait_for_text;
 
 use crate::http_api::call;
-
-/// A child process that is killed on drop.
-pub struct KillOnDropChild(pub Child);
-
-impl Drop for KillOnDropChild {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn postroad(dir: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
@@ -28,51 +18,19 @@ fn postroad(dir: &Path, arguments: &str) -> Command {
 }
 
 fn run_for_stdout(dir: &Path, arguments: &str) -> String {
-    let output = postroad(dir, arguments).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-/// Sends `input` and returns the server's whole output. With `is_smtp`, waits for the greeting
-/// first.
-pub fn send_and_read_to_end(address: &str, is_smtp: bool, input: &str) -> String {
-    let mut socket = BufReader::new(TcpStream::connect(address).unwrap());
-    socket
-        .get_ref()
-        .set_read_timeout(Some(hang_timeout()))
-        .unwrap();
-    let mut output = String::new();
-    if is_smtp {
-        socket.read_line(&mut output).unwrap();
-    }
-    socket.get_mut().write_all(input.as_bytes()).unwrap();
-    socket.read_to_string(&mut output).unwrap();
-    output
+    run(&mut postroad(dir, arguments)).unwrap()
 }
 
 #[test]
 fn dev_catches_all_mail_and_fails_on_demand() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
-    let mut child = postroad(dir, "dev --listen 127.0.0.1:0 --web-listen 127.0.0.1:0")
-        // `dev` must ignore these variables, which would keep `up` from starting.
-        .env("POSTROAD_FILES", "missing")
-        .env("POSTROAD_TLS_CA", "missing")
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let printed = BufReader::new(child.stdout.take().unwrap());
-    let _dev = KillOnDropChild(child);
-    let (sender, lines) = mpsc::channel();
-    std::thread::spawn(move || {
-        for line in printed.lines().map_while(Result::ok) {
-            let _ = sender.send(line);
-        }
-    });
-    let next = |label: &str| {
-        let line = lines.recv_timeout(hang_timeout()).unwrap();
-        line.strip_prefix(label).expect(&line).to_owned()
-    };
+    let mut dev = postroad(dir, "dev --listen 127.0.0.1:0 --web-listen 127.0.0.1:0");
+    // `dev` must ignore these variables, which would keep `up` from starting.
+    dev.env("POSTROAD_FILES", "missing")
+        .env("POSTROAD_TLS_CA", "missing");
+    let (_dev, lines) = Process::start_with_output(&mut dev).unwrap();
+    let next = |label: &str| lines.next_after(label);
     let (smtp, web, tls) = (next("SMTP   "), next("Web    http://"), next("TLS    "));
     let web = web.strip_suffix("/inbox").unwrap();
     let tls = tls.split(' ').next().unwrap();
@@ -80,25 +38,30 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     assert!(next("API    http://").starts_with(web));
     next("Any sender");
     let get = |path: &str| {
-        let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-        let response = send_and_read_to_end(web, false, &request);
-        assert_eq!(response.split(' ').nth(1), Some("200"), "{response}");
-        response
+        let response = Request::new("GET", path).send(web).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        response.body
     };
 
-    assert!(send_and_read_to_end(tls, true, "EHLO app\r\nQUIT\r\n").contains("STARTTLS"));
+    let offers_tls = |session: &mut SmtpSession| {
+        session
+            .send_command("EHLO app")
+            .unwrap()
+            .contains("STARTTLS")
+    };
+    assert!(offers_tls(&mut SmtpSession::open(tls).unwrap()));
+    let mut session = SmtpSession::open(&smtp).unwrap();
+    assert!(!offers_tls(&mut session));
     // Log in as "a" with the password "b". The recipient is an address literal, which needs no DNS,
     // and must still be caught.
-    let replies = send_and_read_to_end(
-        &smtp,
-        true,
-        "EHLO app\r\nAUTH PLAIN AGEAYg==\r\nMAIL FROM:<app@shop.example>\r\n\
-         RCPT TO:<bob@[127.0.0.1]>\r\nDATA\r\n\
-         From: app@shop.example\r\nSubject: =?utf-8?q?a=E2=80=AEb?=\r\n\r\nHello\r\n.\r\nQUIT\r\n",
-    );
-    assert!(!replies.contains("STARTTLS"), "{replies}");
-    assert!(replies.contains("\n235 "), "{replies}");
-    assert!(replies.contains("queued as"), "{replies}");
+    session.expect("AUTH PLAIN AGEAYg==", 235).unwrap();
+    let reply = session.send_until_refused(&[
+        "MAIL FROM:<app@shop.example>",
+        "RCPT TO:<bob@[127.0.0.1]>",
+        "DATA",
+        "From: app@shop.example\r\nSubject: =?utf-8?q?a=E2=80=AEb?=\r\n\r\nHello\r\n.",
+    ]);
+    assert!(reply.unwrap().contains("queued as"));
     let line = next("Mail   ");
     assert!(line.ends_with(r"-> bob@[127.0.0.1]  a\u202eb"), "{line}");
     let id = line.split(' ').next().unwrap();

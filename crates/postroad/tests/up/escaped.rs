@@ -1,8 +1,5 @@
 //! Direction overrides and line separators in an address are escaped in the log.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
-
 use crate::world::{MockSmtpServer, TestEnv};
 
 const ADDRESS: &str = "a\u{202e}b\u{2028}c@example.com";
@@ -13,24 +10,17 @@ fn contains_only_escaped_address(text: &str) -> bool {
 }
 
 fn send_from_test_address(env: &TestEnv) {
-    let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
-    let mut replies = BufReader::new(socket.try_clone().unwrap())
-        .lines()
-        .map(Result::unwrap);
-    replies.next().unwrap();
-    for command in [
-        "EHLO client.example",
-        &format!("MAIL FROM:<{ADDRESS}> SMTPUTF8"),
-        "RCPT TO:<bob@example.com>",
-        "DATA",
-        "Subject: x\r\n\r\nx\r\n.",
-    ] {
-        socket
-            .write_all(format!("{command}\r\n").as_bytes())
-            .unwrap();
-        let reply = replies.find(|line| line.as_bytes()[3] == b' ').unwrap();
-        assert!(reply.starts_with(['2', '3']), "{reply}");
-    }
+    let reply = env
+        .smtp_session()
+        .send_until_refused(&[
+            "EHLO client.example",
+            &format!("MAIL FROM:<{ADDRESS}> SMTPUTF8"),
+            "RCPT TO:<bob@example.com>",
+            "DATA",
+            "Subject: x\r\n\r\nx\r\n.",
+        ])
+        .unwrap();
+    assert!(reply.starts_with("250"), "{reply}");
 }
 
 #[test]
@@ -39,9 +29,9 @@ fn text_and_json_logs_escape_an_address() {
         let sink = MockSmtpServer::start();
         let mut env = TestEnv::new(sink.port);
         env.env.push(("POSTROAD_LOG", "info".into()));
-        let up = env.start_relay(&["--log-format", format]);
+        let up = env.start(&["--log-format", format]).unwrap();
         send_from_test_address(&env);
-        assert!(up.stop().success());
+        up.stop().unwrap();
         assert!(
             contains_only_escaped_address(&env.read_log()),
             "{}",

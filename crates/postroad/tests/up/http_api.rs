@@ -5,26 +5,27 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use harness::child::Process;
+use harness::http::Request;
 use harness::wait::{hang_timeout, wait_until};
 use rpc::{Role, pki};
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
 
-use crate::dev::send_and_read_to_end;
-use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 /// Sends one request and returns the status and the body, as a string if it is not JSON. `headers`
 /// are whole lines.
 pub fn call(address: &str, method_and_target: &str, headers: &str, body: &str) -> (u16, Value) {
-    let request = format!(
-        "{method_and_target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\
-         Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let response = send_and_read_to_end(address, false, &request);
-    let (head, body) = response.split_once("\r\n\r\n").expect(&response);
-    let body = serde_json::from_str(body).unwrap_or(body.into());
-    (head[9..12].parse().unwrap(), body)
+    let (method, target) = method_and_target.split_once(' ').unwrap();
+    let mut request = Request::new(method, target);
+    request.body = body.into();
+    for (name, value) in headers.lines().filter_map(|line| line.split_once(": ")) {
+        request = request.with(name, value);
+    }
+    let response = request.send(address).unwrap();
+    let body = serde_json::from_str(&response.body).unwrap_or(response.body.into());
+    (response.status, body)
 }
 
 fn key_of(tenant: &str) -> ApiKey {
@@ -79,8 +80,8 @@ impl ApiRelay {
         ApiRelay { env, address }
     }
 
-    fn start(&self) -> RelayProcess {
-        let process = self.env.start_relay(&[]);
+    fn start(&self) -> Process {
+        let process = self.env.start(&[]).unwrap();
         wait_until(|| TcpStream::connect(&self.address).is_ok());
         process
     }

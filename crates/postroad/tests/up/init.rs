@@ -6,11 +6,12 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
+use harness::child::Process;
 use harness::needs::has_programs;
 use harness::wait::hang_timeout;
 
 use crate::private_ca::write_loopback_certificate;
-use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
+use crate::world::{MockSmtpServer, TestEnv};
 
 #[track_caller]
 fn expect_success_stdout(output: Output) -> String {
@@ -27,7 +28,7 @@ fn find_printed_password(settings: &str) -> &str {
 
 /// Starts a second relay as the smart host provider. It forwards mail to other domains only after a
 /// login. Its directory holds `ca.crt` and the `find_printed_password` file of `shop@default`.
-fn start_smart_host(sink: &MockSmtpServer) -> (TestEnv, RelayProcess) {
+fn start_smart_host(sink: &MockSmtpServer) -> (TestEnv, Process) {
     let provider = TestEnv::new(sink.port);
     let resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
@@ -54,7 +55,9 @@ fn start_smart_host(sink: &MockSmtpServer) -> (TestEnv, RelayProcess) {
         write_loopback_certificate(&provider.dir.path().join("tls")),
     )
     .unwrap();
-    let running = provider.start_relay(&["--hostname", "provider.example", "--tls", &path("tls")]);
+    let running = provider
+        .start(&["--hostname", "provider.example", "--tls", &path("tls")])
+        .unwrap();
     (provider, running)
 }
 
@@ -73,9 +76,9 @@ fn env_vars_configure_an_authenticated_smart_host() {
         ("POSTROAD_SMART_HOST_PASSWORD", secret.clone().into()),
         ("POSTROAD_ALLOWED_NETWORKS", "127.0.0.1/32".into()),
         ("POSTROAD_SENDER_DOMAINS", "a.example, shop.example".into()),
-        ("POSTROAD_TLS_CA", provider.dir.path().join("ca.crt")),
+        ("POSTROAD_TLS_CA", provider.path("ca.crt").into()),
     ];
-    let _relay = relay.start_relay_without_files();
+    let _relay = relay.start_without_files(&[]).unwrap();
 
     // Each invalid setting must exit with code 2. One that is wrongly accepted exits with code 1,
     // because the running relay holds the lock.
@@ -130,7 +133,7 @@ fn init_configures_dkim_and_an_authenticated_smart_host() {
     let record = "postroad._domainkey.shop.example. IN TXT \"v=DKIM1; k=rsa; p=";
     assert!(printed.contains(record), "{printed}");
 
-    let _relay = relay.start_relay(&["--tls-ca", &path("ca.crt")]);
+    let _relay = relay.start(&["--tls-ca", &path("ca.crt")]).unwrap();
     let mut send = relay.postroad_command(&["send", "--user", "app@default"]);
     send.args(["--from", "test@shop.example", "--to", "bob@example.net"]);
     send.args(["--hostname", "client.example"]);

@@ -18,7 +18,7 @@ fn looped_mail_does_not_gain_relay_rights() {
     let back = format!("port: {}", env.smtp_address().port());
     let tenants = domain("a", format!("port: {}", sink.port)) + &domain("b", back);
     env.write_resource_file("tenants", &tenants);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let server = env.smtp_address().to_string();
     for from in ["x@b.example", "x@a.example"] {
         let to = "y@else.example";
@@ -30,5 +30,5 @@ fn looped_mail_does_not_gain_relay_rights() {
     let list = || queue_list_json(&env, &[]).to_string();
     wait_for_text(list, |list| list.contains("mail loops back to this relay"));
     let accepted = "postroad_accepted_messages_total{outcome=\"queued\"} 2\n";
-    assert!(env.http_get("/metrics").contains(accepted));
+    assert!(env.metrics().contains(accepted));
 }

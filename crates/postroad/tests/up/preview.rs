@@ -1,8 +1,7 @@
 //! Compares `postroad check --from --to` with what a running relay does.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
-
+use harness::net::connect_from;
+use harness::smtp::SmtpSession;
 use serde_json::Value;
 
 use crate::reports::hop::{MockNextHop, MockNextHopConfig};
@@ -49,34 +48,14 @@ fn check(env: &TestEnv, arguments: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), stdout)
 }
 
-/// Connects from the loopback address `client`, which the standard library cannot choose.
-#[tokio::main(flavor = "current_thread")]
-async fn connect_from(client: &str, env: &TestEnv) -> TcpStream {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind(format!("{client}:0").parse().unwrap()).unwrap();
-    let stream = socket.connect(env.smtp_address()).await.unwrap();
-    let stream = stream.into_std().unwrap();
-    stream.set_nonblocking(false).unwrap();
-    stream
-}
-
-/// Submits a message, and returns the first refusal.
-fn submit(mut socket: TcpStream, from: &str, to: &str, author: &str) -> Option<String> {
-    let lines = BufReader::new(socket.try_clone().unwrap()).lines();
-    let mut replies = lines.map(Result::unwrap).filter(|it| &it[3..4] == " ");
-    replies.next();
-    let commands = [
-        "EHLO client.example".to_owned(),
-        format!("MAIL FROM:<{from}>"),
-        format!("RCPT TO:<{to}>"),
-        "DATA".into(),
-        format!("From: {author}\r\nSubject: test\r\n\r\nbody\r\n."),
-    ];
-    commands.iter().find_map(|command| {
-        let line = format!("{command}\r\n");
-        socket.write_all(line.as_bytes()).unwrap();
-        Some(replies.next().unwrap()).filter(|reply| reply.starts_with(['4', '5']))
-    })
+/// Submits a message from the loopback address `client`, and returns the first refusal.
+fn submit(env: &TestEnv, client: &str, from: &str, to: &str, author: &str) -> Option<String> {
+    let socket = connect_from(client, env.smtp_address().port()).unwrap();
+    let content = format!("From: {author}\r\nSubject: test\r\n\r\nbody");
+    let reply = SmtpSession::over(socket)
+        .unwrap()
+        .submit(from, to, &content);
+    Some(reply.unwrap()).filter(|reply| reply.starts_with(['4', '5']))
 }
 
 /// Describes the DKIM signature or ARC seal of a message as `check` does.
@@ -96,7 +75,7 @@ fn check_predicts_what_the_relay_does() {
     let hops = [(); 2].map(|()| MockNextHop::start(MockNextHopConfig::default()));
     let env = TestEnv::new(hops[0].port);
     write_resources(&env, hops[1].port);
-    let _relay = env.start_relay(&[]);
+    let _relay = env.start(&[]).unwrap();
     let (own, outside, ann) = ("127.0.0.1", "127.0.0.2", "ann@elsewhere.example");
     for (client, from, to, author, recipient_count, signature) in [
         (own, "root", "root", "root (Cron Daemon)", 2, "DKIM"),
@@ -114,7 +93,7 @@ fn check_predicts_what_the_relay_does() {
         let report: Value = serde_json::from_str(&output).unwrap();
         let recipients = report["recipients"].as_array().unwrap();
         assert_eq!(recipients.len(), recipient_count, "{output}");
-        if let Some(reply) = submit(connect_from(client, &env), from, to, author) {
+        if let Some(reply) = submit(&env, client, from, to, author) {
             let predicted = report["refusals"][0]["reply"].as_str().expect(&reply);
             let codes = "550 5.7.1".len();
             assert_eq!((code, &predicted[..codes]), (Some(1), &reply[..codes]));

@@ -60,12 +60,14 @@ fn private_ca_target_works_once_its_secret_exists() {
     write_inbound_domain(&target, "other", "other.example", &listed);
     let tls = target.dir.path().join("tls");
     let ca = write_loopback_certificate(&tls);
-    let _target = target.start_relay(&[
-        "--hostname",
-        "target.example",
-        "--tls",
-        tls.to_str().unwrap(),
-    ]);
+    let _target = target
+        .start(&[
+            "--hostname",
+            "target.example",
+            "--tls",
+            tls.to_str().unwrap(),
+        ])
+        .unwrap();
 
     let port = target.smtp_address().port();
     let env = TestEnv::new(port);
@@ -76,7 +78,7 @@ fn private_ca_target_works_once_its_secret_exists() {
     write_inbound_domain(&env, "domain", "example.com", &with_ca);
     write_inbound_domain(&env, "shop", "shop.example", &checked(&with_ca));
     write_inbound_domain(&env, "other", "other.example", &checked(&without_ca));
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
 
     env.send_message(b"Subject: private\n\nbody\n");
     let waiting = || crate::queue_list_json(&env, &[]).to_string();

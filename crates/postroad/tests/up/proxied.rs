@@ -1,7 +1,9 @@
 //! Tests of relay permissions behind a proxy, configured by flags or by an EdgePool.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
+
+use harness::smtp::SmtpSession;
 
 use crate::world::{MockSmtpServer, TestEnv};
 
@@ -23,28 +25,17 @@ spec: {clientAddress: ProxyProtocol, proxyProtocol: {trustedNetworks: [127.0.0.1
 /// Connects, sends the PROXY protocol `header` and tries to relay a message. Returns the reply to
 /// RCPT, or the first failure reply before it.
 fn recipient(server: SocketAddr, header: &str) -> String {
-    let socket = TcpStream::connect(server).unwrap();
-    let mut replies = BufReader::new(socket);
-    let mut last = String::new();
-    for line in [
-        header,
-        "EHLO client.example\r\n",
-        "MAIL FROM:<a@shop.example>\r\n",
-        "RCPT TO:<b@elsewhere.example>\r\n",
-    ] {
-        replies.get_mut().write_all(line.as_bytes()).unwrap();
-        loop {
-            last.clear();
-            replies.read_line(&mut last).unwrap();
-            if last.as_bytes().get(3) != Some(&b'-') {
-                break;
-            }
-        }
-        if !last.starts_with('2') {
-            break;
-        }
-    }
-    last
+    let mut socket = TcpStream::connect(server).unwrap();
+    socket.write_all(header.as_bytes()).unwrap();
+    let commands = [
+        "EHLO client.example",
+        "MAIL FROM:<a@shop.example>",
+        "RCPT TO:<b@elsewhere.example>",
+    ];
+    SmtpSession::over(socket)
+        .unwrap()
+        .send_until_refused(&commands)
+        .unwrap()
 }
 
 fn assert_only_permitted_clients_relay(server: SocketAddr) {
@@ -62,17 +53,19 @@ fn relay_permission_uses_client_address_behind_proxy() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
     env.write_resource_file("shop", DOMAIN);
-    let up = env.start_relay(&["--proxy-trusted-networks", "127.0.0.1/32"]);
+    let up = env
+        .start(&["--proxy-trusted-networks", "127.0.0.1/32"])
+        .unwrap();
     assert_only_permitted_clients_relay(env.smtp_address());
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
-    let up = env.start_relay(&["--client-address", "unknown"]);
+    let up = env.start(&["--client-address", "unknown"]).unwrap();
     let reply = recipient(env.smtp_address(), "");
     assert!(reply.starts_with("550 5.7.1 "), "{reply}");
-    assert!(up.stop().success());
+    up.stop().unwrap();
 
     env.write_resource_file("edge", PROXIED_EDGE_POOL_YAML);
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     assert_only_permitted_clients_relay(env.smtp_address());
 }
 

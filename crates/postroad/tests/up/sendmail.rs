@@ -30,7 +30,7 @@ impl Machine {
         let hop = MockSmtpServer::start();
         let mut env = TestEnv::new(hop.port);
         let spool = env.dir.path().join("spool");
-        env.env.push(("POSTROAD_SPOOL", spool.clone()));
+        env.env.push(("POSTROAD_SPOOL", spool.clone().into()));
         fs::create_dir_all(spool.join("incoming")).unwrap();
         let machine = Machine { env, hop, spool };
         machine.configure("127.0.0.1/32", "bob", "{}");
@@ -109,9 +109,7 @@ impl Machine {
     }
 
     fn postroad(&self, arguments: &[&str]) -> String {
-        let output = self.env.run_postroad(arguments);
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        self.env.run(arguments).unwrap()
     }
 
     fn spool_files(&self) -> Vec<PathBuf> {
@@ -138,17 +136,17 @@ fn mail_waits_while_the_relay_is_down_and_is_queued_once() {
         "{listed}"
     );
 
-    let relay = machine.env.start_relay(&["--client-address", "Unknown"]);
+    let relay = machine.env.start(&["--client-address", "Unknown"]).unwrap();
     let message = machine.next_message();
     assert!(message.contains("\r\nFrom: root@example.com (Cron Daemon)\r\n"));
     assert!(message.contains("Received: from uid-"), "{message}");
     assert!(message.ends_with("\r\n\r\n.\r\nend\r\n"), "{message}");
     machine.wait_for_mailq(|listed| listed == EMPTY);
-    assert!(relay.stop().success());
+    relay.stop().unwrap();
 
     // This is the state after a crash between the commit and the removal of the file.
     fs::write(file, stored.unwrap()).unwrap();
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.wait_for_mailq(|listed| listed == EMPTY);
     let session = "HELO x\nMAIL FROM:<ann>\nRCPT TO:<bob>\nDATA\nSubject: second\n\n.\nQUIT\n";
     let replies = machine.succeed("postroad sendmail -bs", session);
@@ -162,7 +160,7 @@ fn mail_waits_while_the_relay_is_down_and_is_queued_once() {
 fn refused_mail_is_kept_until_the_configuration_accepts_it() {
     let machine = Machine::new();
     machine.configure("192.0.2.0/24", "bob", "{}");
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.succeed("sendmail -t -f ann", "To: bob\nBcc: carol\n\ntext\n");
     machine.wait_for_mailq(|listed| listed.contains("add 127.0.0.1/32 to outbound.networks"));
 
@@ -201,7 +199,7 @@ fn refused_mail_is_kept_until_the_configuration_accepts_it() {
 fn local_addresses_get_the_default_domain_and_an_invalid_one_stops_only_itself() {
     let machine = Machine::new();
     machine.configure("127.0.0.1/32", "ann, bob", "{}");
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     let text = "From: Ann <ann@localhost>\nTo: bob@localhost\nCc: carol@@example.com\n";
     machine.succeed("sendmail -t -f ann@localhost", text);
     let mut messages = [machine.next_message(), machine.next_message()];
@@ -236,7 +234,7 @@ fn files_that_sendmail_did_not_write_are_never_sent() {
     assert!(made.success());
 
     machine.succeed("sendmail -f ann bob", "Subject: real\n");
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     // One user's files are taken in the order of their names, so the others came first.
     assert!(machine.next_message().contains("Subject: real"));
     let listed = machine.wait_for_mailq(|listed| listed.ends_with(" in 2 Requests.\n"));
@@ -256,7 +254,7 @@ fn without_a_spool_directory_the_exit_code_tells_the_outcome() {
     assert_eq!(code(&machine, "sendmail bob"), Some(75));
     assert_eq!(machine.run("mailq", "").status.code(), Some(69));
 
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     assert_eq!(code(&machine, "sendmail bob nobody"), Some(67));
     assert_eq!(code(&machine, "sendmail bob b@"), Some(65));
     machine.succeed("sendmail -i -f ann -F Zoë -N never bob", ".\n..é\n");
@@ -274,15 +272,15 @@ fn local_mail_reaches_an_inbound_domain_without_permission_to_relay() {
         machine.succeed("sendmail -f eve@far.example bob@example.com", fetched);
         let file = machine.spool_files().remove(0);
         let stored = fs::read(&file).unwrap();
-        let relay = machine.env.start_relay(&[]);
+        let relay = machine.env.start(&[]).unwrap();
         let message = machine.next_message();
         assert!(message.contains("From: eve@far.example\r\n"), "{message}");
         machine.wait_for_mailq(|listed| listed == EMPTY);
-        assert!(relay.stop().success());
+        relay.stop().unwrap();
 
         // After a crash before the removal of the file, this mail is not queued twice either.
         fs::write(file, stored).unwrap();
-        let _relay = machine.env.start_relay(&[]);
+        let _relay = machine.env.start(&[]).unwrap();
         machine.wait_for_mailq(|listed| listed == EMPTY);
         machine.succeed("sendmail -f ann bob@example.com", "Subject: own\n");
         let message = machine.next_message();
@@ -299,7 +297,7 @@ fn local_mail_reaches_an_inbound_domain_without_permission_to_relay() {
 #[test]
 fn a_user_is_not_looked_for_in_the_domain_of_a_foreign_sender() {
     let machine = Machine::new();
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.succeed("sendmail -f eve@far.example bob", "To: bob\n");
     let message = machine.next_message();
     assert!(message.contains("To: bob@example.com\r\n"), "{message}");
@@ -308,7 +306,7 @@ fn a_user_is_not_looked_for_in_the_domain_of_a_foreign_sender() {
 #[test]
 fn the_name_of_the_relay_is_local_unless_it_is_declared() {
     let mut machine = Machine::new();
-    let relay = machine.env.start_relay(&[]);
+    let relay = machine.env.start(&[]).unwrap();
     let text = "From: Ann <ann@relay.example>\nTo: bob@RELAY.example\n";
     let session = format!(
         "HELO x\nMAIL FROM:<ann@localhost>\nRCPT TO:<bob@relay.example>\nDATA\n{text}\n.\nQUIT\n"
@@ -326,7 +324,7 @@ fn the_name_of_the_relay_is_local_unless_it_is_declared() {
         assert!(message.contains(fields), "{line}: {message}");
         assert!(message.contains("for <bob@example.com>"), "{message}");
     }
-    assert!(relay.stop().success());
+    relay.stop().unwrap();
 
     machine.spool = spool;
     let declared = format!(
@@ -335,7 +333,7 @@ fn the_name_of_the_relay_is_local_unless_it_is_declared() {
         machine.hop.port
     );
     machine.env.write_resource_file("own", &declared);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.succeed("sendmail -f ann bob@relay.example", text);
     let mut messages = std::iter::repeat_with(|| machine.next_message());
     let message = messages.find(|it| it.contains("for <bob@relay.example>"));
@@ -346,9 +344,9 @@ fn the_name_of_the_relay_is_local_unless_it_is_declared() {
 fn a_message_over_a_limit_fails_at_once() {
     let machine = Machine::new();
     machine.declare_edge_pool("limits: {messageSize: 1Mi}");
-    let relay = machine.env.start_relay(&[]);
+    let relay = machine.env.start(&[]).unwrap();
     wait_until(|| machine.spool.join("message-size").exists());
-    assert!(relay.stop().success());
+    relay.stop().unwrap();
     for (content, code) in [
         ("text\n".repeat(200_000), "552 5.3.4"),
         ("X-Padding: 0123456789\n".repeat(15_000), "552 5.3.4"),
@@ -367,18 +365,18 @@ fn a_message_over_a_limit_fails_at_once() {
 #[test]
 fn a_directory_that_the_relay_no_longer_reads_takes_no_mail() {
     let mut machine = Machine::new();
-    assert!(machine.env.start_relay(&[]).stop().success());
+    machine.env.start(&[]).unwrap().stop().unwrap();
     machine.succeed("sendmail -f ann bob", "Subject: left\n");
     let variables = std::mem::take(&mut machine.env.env);
-    let relay = machine.env.start_relay(&[]);
+    let relay = machine.env.start(&[]).unwrap();
     assert_eq!(machine.run("sendmail bob", "").status.code(), Some(69));
     assert!(machine.succeed("mailq", "").ends_with(" in 1 Request.\n"));
-    assert!(relay.stop().success());
+    relay.stop().unwrap();
 
     machine.env.env = variables;
-    let relay = machine.env.start_relay(&[]);
+    let relay = machine.env.start(&[]).unwrap();
     assert!(machine.next_message().contains("Subject: left"));
-    assert!(relay.stop().success());
+    relay.stop().unwrap();
     machine.succeed("sendmail bob", "");
 }
 
@@ -389,7 +387,7 @@ fn refused_recipients_bounce_after_an_hour() {
     let text = "Subject: partly\nBcc: hidden\n\nthe body\n";
     machine.succeed("sendmail -f ann -V order-7 bob carol", text);
     machine.set_age(HOUR / 2);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     assert!(machine.next_message().contains("the body"));
     machine.wait_for_mailq(|listed| listed.contains("no such recipient; the relay gives up at "));
 
@@ -426,7 +424,7 @@ fn the_postmaster_is_told_in_place_of_a_sender_that_local_mail_cannot_reach() {
     let damaged = machine.spool.join(format!("incoming/{:026}", 1));
     fs::write(damaged, "chosen\n").unwrap();
     machine.set_age(HOUR);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.wait_for_mailq(|listed| listed.matches("there is no postmaster").count() == 4);
 
     machine.declare_edge_pool("postmaster: bob@example.com");
@@ -458,7 +456,7 @@ spec: {{domain: red.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]
     machine.env.write_resource_file("red", &yaml);
     machine.succeed("sendmail -f ann@red.example zed@far.example", "");
     machine.set_age(HOUR);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     assert!(machine.next_message().contains("To: <ann@red.example>"));
     let log_of = |tenant| machine.postroad(&["log", "--tenant", tenant]);
     wait_until(|| log_of("default").contains("zed@far.example"));
@@ -482,7 +480,7 @@ spec: {{domain: red.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]
     machine.succeed("sendmail -f ann@red.example zed@far.example", "");
     machine.succeed("sendmail -f eve@red.example zed@red.example", "");
     machine.set_age(HOUR);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     let notices = machine.next_message() + &machine.next_message();
     for text in [
         "To: <bob@example.com>",
@@ -499,7 +497,7 @@ fn notify_never_ends_in_the_history_and_the_null_sender_at_the_postmaster() {
     machine.succeed("sendmail -f bob -N never dave", "");
     machine.succeed("sendmail -f <> carol", "");
     machine.set_age(HOUR);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.wait_for_mailq(|listed| listed == EMPTY);
     wait_until(|| {
         let log = machine.postroad(&["log"]);
@@ -522,7 +520,7 @@ fn deferred_mail_bounces_after_the_retry_lifetime() {
     ));
     machine.succeed("sendmail -f bob bob", "Subject: deferred\n");
     machine.set_age(119 * HOUR);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     machine.wait_for_mailq(|listed| listed.contains("\n(4") && listed.contains("gives up at"));
     machine.set_age(120 * HOUR);
     let bounce = machine.next_message();
@@ -539,7 +537,7 @@ fn more_failed_recipients_than_one_message_holds_are_all_bounced() {
     let recipients: Vec<String> = (0..1500).map(|n| format!("u{n}")).collect();
     machine.succeed(&format!("sendmail -f bob {}", recipients.join(",")), "");
     machine.set_age(HOUR);
-    let _relay = machine.env.start_relay(&[]);
+    let _relay = machine.env.start(&[]).unwrap();
     let mut bounced = 0;
     while bounced < recipients.len() {
         bounced += machine.next_message().matches("Final-Recipient").count();
@@ -554,7 +552,7 @@ fn why_status_and_the_metrics_show_the_spool() {
     let stored = machine.succeed("sendmail -v -f ann carol@example.com", "");
     let id = stored.split(' ').nth(2).unwrap();
     machine.set_age(HOUR / 4);
-    let relay = machine.env.start_relay(&[]);
+    let relay = machine.env.start(&[]).unwrap();
     machine.wait_for_mailq(|listed| listed.contains("(550 5.1.1 "));
     for question in [&["why"][..], &["why", id], &["why", "example.com"]] {
         let answer = machine.postroad(question);
@@ -572,14 +570,14 @@ fn why_status_and_the_metrics_show_the_spool() {
         assert_eq!(answer["spools"][0]["refused"], 1, "{answer}");
     }
     wait_until(|| {
-        let metrics = machine.env.http_get("/metrics");
+        let metrics = machine.env.metrics();
         let mut lines = metrics.lines();
         let age =
             lines.find_map(|it| it.strip_prefix("postroad_spool_oldest_message_age_seconds "));
         age.is_some_and(|age| age.parse::<f64>().unwrap() >= 900.0)
     });
 
-    assert!(relay.stop().success());
+    relay.stop().unwrap();
     let stopped = machine.env.run_postroad(&["status"]);
     assert_eq!(stopped.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&stopped.stdout).contains("no relay reads it"));

@@ -1,4 +1,4 @@
-//! End-to-end test of `inbound.verification`, using the name servers configured for `start_relay`.
+//! End-to-end test of `inbound.verification`, using the name servers configured for `postroad up`.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -37,7 +37,7 @@ fn forged_mail_is_annotated_by_default_and_rejected_if_enforced() {
          spec: {domain: bank.example, inbound: {verification: Enforce}}\n---\n\
          apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: in}\nspec: {authenticationId: id.example}\n",
     );
-    let _up = env.start_relay(&[]);
+    let _up = env.start(&[]).unwrap();
     let output = send_forged_message(&env, "b@bank.example");
     let refusal = "550 5.7.1 rejected by the DMARC policy of the From domain: neither SPF nor \
      DKIM passed for strict.example";
@@ -49,7 +49,7 @@ fn forged_mail_is_annotated_by_default_and_rejected_if_enforced() {
         assert!(arrived.contains(text), "{arrived}");
     }
     assert!(!arrived.contains("dmarc=pass"), "{arrived}");
-    let metrics = env.http_get("/metrics");
+    let metrics = env.metrics();
     for counted in [
         "postroad_accepted_messages_total{outcome=\"dmarc\"} 1",
         "postroad_verification_results_total{method=\"dmarc\",result=\"fail\"} 2",

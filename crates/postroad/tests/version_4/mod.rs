@@ -62,7 +62,7 @@ fn version_4_data_opens_without_loss() {
         .status();
     assert!(unpacked.unwrap().success());
 
-    let up = env.start_relay(&[]);
+    let up = env.start(&[]).unwrap();
     wait_until(|| {
         String::from_utf8_lossy(&env.run_postroad(&["upgrade"]).stdout).contains("latest")
     });
@@ -73,5 +73,5 @@ fn version_4_data_opens_without_loss() {
     assert_all_arrive(&ours, verified_message_id);
     assert_all_arrive(&theirs, verified_message_id);
     assert_all_arrive(&sender, envelope_id_from_dsn);
-    assert!(up.stop().success());
+    up.stop().unwrap();
 }

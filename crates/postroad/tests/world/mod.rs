@@ -1,15 +1,16 @@
-//! Test harness: a `postroad up` process in a temporary directory, and a mock next hop.
+//! The relay and the next hop that most of these tests start with.
 
-mod names;
-
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Seek, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::ops::{Deref, DerefMut};
+use std::path::Path;
+use std::sync::{LazyLock, mpsc};
+use std::time::Duration;
 
-use free_port::free_port;
+use harness::child::run;
+use harness::name_server::{self, NXDOMAIN, SERVFAIL};
+use harness::relay::Relay;
+use harness::smtp::SmtpSession;
 use harness::wait::hang_timeout;
 
 /// A mock SMTP server that accepts all mail and records each message's content, with dot-stuffing
@@ -86,195 +87,85 @@ fn read_raw_line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
     (!line.is_empty()).then_some(line)
 }
 
-/// A test environment for `postroad up`: a temporary data directory, resource directory and ports,
-/// which persist across restarts.
-pub struct TestEnv {
-    pub dir: tempfile::TempDir,
-    /// Extra environment variables for `start_relay`.
-    pub env: Vec<(&'static str, PathBuf)>,
-    smtp_port: u16,
-    admin_port: u16,
+/// A relay for example.com, with the settings that these tests share.
+pub struct TestEnv(Relay);
+
+impl Deref for TestEnv {
+    type Target = Relay;
+
+    fn deref(&self) -> &Relay {
+        &self.0
+    }
+}
+
+impl DerefMut for TestEnv {
+    fn deref_mut(&mut self) -> &mut Relay {
+        &mut self.0
+    }
 }
 
 impl TestEnv {
     /// Creates an environment that routes mail for example.com to `target_port` on loopback.
     pub fn new(target_port: u16) -> TestEnv {
-        let dir = tempfile::tempdir().unwrap();
-        let resources = dir.path().join("resources");
-        std::fs::create_dir(&resources).unwrap();
+        static NAME_SERVER: LazyLock<SocketAddr> = LazyLock::new(|| name_server::start(look_up));
+        let program = Path::new(env!("CARGO_BIN_EXE_postroad"));
+        let mut env = TestEnv(Relay::new(program, &NAME_SERVER.to_string()).unwrap());
+        env.flags.insert("--hostname", "relay.example".into());
+        env.flags.insert("--segment-bytes", "4MiB".into());
+        env.launcher
+            // Simulate the container image, which has no CA certificates.
+            .env("SSL_CERT_FILE", "/nowhere")
+            .env("SSL_CERT_DIR", "/nowhere")
+            .env("POSTROAD_LOG", "warn")
+            .env("NO_COLOR", "1");
         let domain = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d}}\n\
-             spec: {{domain: example.com, inbound: {{targets: [{{host: 127.0.0.1, port: {target_port}}}]}}}}\n"
+             spec: {{domain: example.com, \
+             inbound: {{targets: [{{host: 127.0.0.1, port: {target_port}}}]}}}}\n"
         );
-        std::fs::write(resources.join("domain.yaml"), domain).unwrap();
-        let (smtp, http) = (free_port().unwrap(), free_port().unwrap());
-        TestEnv {
-            dir,
-            env: Vec::new(),
-            smtp_port: smtp,
-            admin_port: http,
-        }
-    }
-
-    /// Returns the relay's SMTP address.
-    pub fn smtp_address(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.smtp_port))
+        env.write_resource_file("domain", &domain);
+        env
     }
 
     /// Writes the resource file `name`.yaml.
     pub fn write_resource_file(&self, name: &str, resources: &str) {
-        let file = self.dir.path().join(format!("resources/{name}.yaml"));
-        std::fs::write(file, resources).unwrap();
+        self.write_file(&format!("{name}.yaml"), resources).unwrap();
     }
 
-    /// Returns the resource directory passed to `-f`.
-    pub fn resource_dir(&self) -> PathBuf {
-        self.dir.path().join("resources")
+    pub fn metrics(&self) -> String {
+        self.http_get("/metrics").unwrap().body
     }
 
-    pub fn data_dir(&self) -> PathBuf {
-        self.dir.path().join("data")
+    pub fn smtp_session(&self) -> SmtpSession {
+        SmtpSession::open(self.smtp_address()).unwrap()
     }
 
-    /// Returns the log output of all `start_relay` processes so far.
-    pub fn read_log(&self) -> String {
-        std::fs::read_to_string(self.log_path()).unwrap()
-    }
-
-    fn log_path(&self) -> PathBuf {
-        self.dir.path().join("log")
-    }
-
-    /// Starts `start_relay` with the resource directory and waits until it accepts mail.
-    pub fn start_relay(&self, extra_args: &[&str]) -> RelayProcess {
-        let resources = self.resource_dir();
-        self.spawn_relay(&[&["-f", resources.to_str().unwrap()], extra_args].concat())
-    }
-
-    /// Starts `start_relay` without `-f`, so it uses the config stored in its queue.
-    pub fn start_relay_without_files(&self) -> RelayProcess {
-        self.spawn_relay(&[])
-    }
-
-    fn spawn_relay(&self, extra_args: &[&str]) -> RelayProcess {
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_path())
-            .unwrap();
-        let name: &[&str] = if extra_args.contains(&"--hostname") {
-            &[]
-        } else {
-            &["--hostname", "relay.example"]
-        };
-        let mut child = Command::new(env!("CARGO_BIN_EXE_postroad"))
-            .arg("up")
-            .args(name)
-            .arg("--data")
-            .arg(self.data_dir())
-            .args(["--listen", &format!("127.0.0.1:{}", self.smtp_port)])
-            .args(["--admin-listen", &format!("127.0.0.1:{}", self.admin_port)])
-            .args(["--segment-bytes", "4MiB"])
-            .args(extra_args)
-            // Simulate the container image, which has no CA certificates.
-            .env("SSL_CERT_FILE", "/nowhere")
-            .env("SSL_CERT_DIR", "/nowhere")
-            .env(
-                "POSTROAD_RESOLVER",
-                names::MOCK_NAME_SERVER_ADDRESS.to_string(),
-            )
-            .env("POSTROAD_LOG", "warn")
-            .env("NO_COLOR", "1")
-            .envs(self.env.clone())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let mut first = String::new();
-        let stdout = child.stdout.take().unwrap();
-        let up = RelayProcess(child);
-        BufReader::new(stdout).read_line(&mut first).unwrap();
-        let log = self.read_log();
-        assert!(first.starts_with("postroad accepts "), "{first:?}\n{log}");
-        up
-    }
-
-    /// Runs an admin command against this data directory.
-    pub fn run_postroad(&self, arguments: &[&str]) -> Output {
-        self.postroad_command(arguments).output().unwrap()
-    }
-
-    /// Builds an admin command for this data directory.
-    pub fn postroad_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
-        command
-            .args(arguments)
-            .env("POSTROAD_DATA", self.data_dir())
-            .stdin(Stdio::null());
-        command
-    }
-
-    /// Sends a message, which must be accepted.
+    /// Sends a message with `postroad send`. It must be accepted.
     pub fn send_message(&self, message: &[u8]) {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_postroad"))
-            .args(["send", "--stdin", "--from", "a@elsewhere.example"])
-            .args(["--to", "b@example.com", "--hostname", "client.example"])
-            .args(["--server", &format!("127.0.0.1:{}", self.smtp_port)])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        child.stdin.take().unwrap().write_all(message).unwrap();
-        let out = child.wait_with_output().unwrap();
-        let stdout = String::from_utf8_lossy(&out.stdout);
-        assert!(out.status.success(), "{stdout}");
+        self.send("a@elsewhere.example", "b@example.com", message);
+    }
+
+    /// Like `send_message`, with these addresses. Returns the queue ID.
+    pub fn send(&self, from: &str, to: &str, message: &[u8]) -> String {
+        let mut input = tempfile::tempfile().unwrap();
+        input.write_all(message).unwrap();
+        input.rewind().unwrap();
+        let mut send = self.postroad_command(&["send", "--stdin", "--from", from, "--to", to]);
+        send.args(["--hostname", "client.example", "--server"]);
+        let stdout = run(send.arg(self.smtp_address().to_string()).stdin(input)).unwrap();
         assert!(stdout.contains("250 2.0.0"), "{stdout}");
-    }
-
-    /// Sends an HTTP GET to the admin port and returns the response with its headers.
-    pub fn http_get(&self, path: &str) -> String {
-        let mut socket = TcpStream::connect(("127.0.0.1", self.admin_port)).unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        socket.write_all(request.as_bytes()).unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).unwrap();
-        answer
+        stdout.split_once("queued as ").expect(&stdout).1[..26].to_owned()
     }
 }
 
-/// A running `postroad up` process, which is killed on drop.
-pub struct RelayProcess(Child);
-
-impl RelayProcess {
-    pub fn process_id(&self) -> u32 {
-        self.0.id()
-    }
-
-    /// Sends SIGTERM and returns the exit status.
-    pub fn stop(mut self) -> ExitStatus {
-        let pid = rustix::process::Pid::from_child(&self.0);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        let until = Instant::now() + hang_timeout();
-        loop {
-            if let Some(status) = self.0.try_wait().unwrap() {
-                return status;
-            }
-            assert!(Instant::now() < until, "it does not end");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-
-    /// Sends SIGKILL and waits for the process to exit.
-    pub fn kill(mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
-
-impl Drop for RelayProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+/// Serves the zone strict.example, which has only a DMARC policy. Other names get SERVFAIL, so mail
+/// to them stays queued.
+fn look_up(name: &str, kind: u16) -> (u16, Vec<Vec<u8>>) {
+    const TXT: u16 = 16;
+    match name.strip_suffix("strict.example") {
+        Some("_dmarc.") if kind == TXT => (0, vec![b"\x12v=DMARC1; p=reject".into()]),
+        Some(_) => (NXDOMAIN, Vec::new()),
+        None => (SERVFAIL, Vec::new()),
     }
 }
 

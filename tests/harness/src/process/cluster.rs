@@ -6,7 +6,9 @@ mod monitoring;
 mod queues;
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,10 +19,11 @@ use rpc::client::{ClientConfig, QueueClient};
 use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 
-use super::net::http_get;
-use super::node::{Process, program};
 use super::partition::{NetworkPartition, QUEUE_NODE_BASE_GID};
+use crate::child::{Process, Signal};
+use crate::http::{Request, Response};
 use crate::name_server;
+use crate::program::program;
 use crate::wait::{Deadline, hang_timeout};
 pub use api::ApiAccess;
 
@@ -288,21 +291,25 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
     /// Like `spawn_node`, with another binary, such as an earlier release.
     pub fn spawn_node_with_binary(&mut self, name: &str, program: &Path) -> Result<()> {
         let node_config = self.node_configs.get(name).context("no such node")?;
-        let group = parse_queue_node_id(name)
-            .filter(|_| self.spec.partitionable)
-            .map(|id| QUEUE_NODE_BASE_GID + id);
-        // Pass the resolver in an environment variable, because edges of the first release do not
-        // know `--resolver`.
-        let mut env = vec![("POSTROAD_RESOLVER", name_server::nxdomain_server_address())];
-        env.extend(self.node_env.iter().cloned());
-        let process = Process::start_with_env(
-            program,
-            name,
-            &node_config.args,
-            &env,
-            &node_config.log,
-            group,
-        )?;
+        let mut command = Command::new(program);
+        if let Some(id) = parse_queue_node_id(name).filter(|_| self.spec.partitionable) {
+            command = Command::new("setpriv");
+            command.arg(format!("--regid={}", QUEUE_NODE_BASE_GID + id));
+            command.arg("--clear-groups").arg(program);
+        }
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&node_config.log)?;
+        command
+            .args(&node_config.args)
+            // Edges of the first release do not know `--resolver`.
+            .env("POSTROAD_RESOLVER", name_server::nxdomain_server_address())
+            .envs(self.node_env.iter().cloned())
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let process = Process::start_disposable(name, &mut command, Some(&node_config.log))?;
         self.running.insert(name.to_owned(), process);
         Ok(())
     }
@@ -319,13 +326,8 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
         let until = Instant::now() + hang_timeout();
         loop {
             self.node_process(name)?.check_running()?;
-            let admin = self
-                .node_configs
-                .get(name)
-                .context("no such node")?
-                .admin_port;
-            let answer = http_get(admin, "/readyz").await;
-            if answer.as_ref().is_ok_and(|a| a.starts_with("HTTP/1.1 200")) {
+            let answer = self.http_get(name, "/readyz").await;
+            if answer.as_ref().is_ok_and(Response::is_success) {
                 return Ok(());
             }
             ensure!(
@@ -338,11 +340,14 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
 
     /// Returns whether a node's readiness check passes.
     pub async fn is_ready(&self, name: &str) -> bool {
-        let Some(node_config) = self.node_configs.get(name) else {
-            return false;
-        };
-        let answer = http_get(node_config.admin_port, "/readyz").await;
-        answer.is_ok_and(|a| a.starts_with("HTTP/1.1 200"))
+        self.http_get(name, "/readyz")
+            .await
+            .is_ok_and(|it| it.is_success())
+    }
+
+    async fn http_get(&self, name: &str, path: &str) -> Result<Response> {
+        let (request, port) = (Request::new("GET", path), self.admin_port(name)?);
+        tokio::task::spawn_blocking(move || request.send(("127.0.0.1", port))).await?
     }
 
     /// Returns a node's entire log, across restarts.
@@ -351,27 +356,21 @@ spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
         Ok(std::fs::read_to_string(&node_config.log)?)
     }
 
-    /// Returns a node's `/metrics` response.
+    /// Returns a node's metrics.
     pub async fn scrape_metrics(&self, name: &str) -> Result<String> {
-        let admin = self
-            .node_configs
-            .get(name)
-            .context("no such node")?
-            .admin_port;
-        http_get(admin, "/metrics").await
+        Ok(self.http_get(name, "/metrics").await?.body)
     }
 
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
-        self.node_process(name)?.kill()?;
-        self.running.remove(name);
-        Ok(())
+        let process = self.running.remove(name).map(Process::kill);
+        process.with_context(|| format!("{name} does not run"))
     }
 
     /// Sends SIGTERM and waits for a clean exit.
     pub async fn terminate(&mut self, name: &str) -> Result<()> {
         let process = self.node_process(name)?;
-        process.terminate()?;
+        process.signal(Signal::TERM)?;
         let status = process.wait_for_exit().await?;
         ensure!(
             status.success(),

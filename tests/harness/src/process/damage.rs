@@ -67,7 +67,7 @@ pub async fn start_damaged_node(cluster: &mut Cluster) -> Result<NodeStartOutcom
     let until = Instant::now() + hang_timeout();
     loop {
         let process = cluster.node_process(DAMAGED_NODE)?;
-        if let Some(status) = process.exit_status()? {
+        if let Some(status) = process.try_wait()? {
             let log = process.log_tail();
             ensure!(!status.success(), "it ended in order: {log}");
             let last = log.lines().last().unwrap_or_default().to_owned();

@@ -2,8 +2,7 @@
 //! compares what was sent with what arrived.
 //!
 //! ```text
-//! net.rs        free ports and an HTTP client for a node's endpoints
-//! node.rs       one process: log file, kill -9, SIGTERM, peak memory
+//! net.rs        free ports
 //! cluster.rs    queue, edge and delivery nodes on loopback, with directories and certificates
 //! client.rs     sends messages with unique ids, retries until 250, and records every attempt
 //! api.rs        a kept connection to the HTTP API
@@ -27,7 +26,7 @@ pub mod damage;
 pub mod disk;
 pub mod judge;
 pub mod net;
-pub mod node;
+
 pub mod partition;
 pub mod records;
 pub mod sink;

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use harness::child::{Process, run};
+use harness::child::{Process, run, start_with_log_file};
 use harness::netns::NetworkNamespace;
-use harness::program::start_with_log_file;
 use harness::wait::poll_until;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PublicKeyData,

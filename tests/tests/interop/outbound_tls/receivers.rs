@@ -5,10 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use harness::child::Process;
+use harness::child::{Process, start_with_log_file};
+use harness::net::free_address;
 use harness::postfix::Postfix;
-use harness::program::start_with_log_file;
-use harness::queue::free_address;
 use harness::wait::poll_until;
 
 use super::TlsTestCase;

@@ -2,20 +2,18 @@
 //! `postfix-mta-sts-resolver`.
 
 use std::fs;
-use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use harness::child::{Process, run};
+use harness::child::{Process, run, start_with_log_file};
 use harness::postfix::{Postfix, PostfixConfig};
-use harness::process::node::program;
-use harness::program::start_with_log_file;
+use harness::relay::Relay;
+use harness::smtp::SmtpSession;
 use harness::wait::poll_until;
 use serde_json::Value;
 
 use super::TlsTestCase;
 use super::internet::{IsolatedTestNetwork, UNBOUND_IP};
-use crate::SmtpSession;
-use crate::world::relay_domain_yaml;
+use crate::world::{new_relay, relay_domain_yaml};
 
 /// Default address of `postfix-mta-sts-resolver`.
 const MTA_STS_RESOLVER_ADDRESS: &str = "127.0.0.1:8461";
@@ -49,7 +47,7 @@ pub struct LoggedDeliveryAttempt {
 pub struct SendingServers {
     postfix: Postfix,
     _others: [Process; 2],
-    our_log: PathBuf,
+    pub relay: Relay,
 }
 
 impl SendingServers {
@@ -58,23 +56,18 @@ impl SendingServers {
         let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                     spec: {dane: TrustResolver}\n";
         let origin = relay_domain_yaml("origin.test", "127.0.0.1:26", "networks: [127.0.0.0/8]");
-        fs::create_dir(internet.file_path("files"))?;
-        fs::write(
-            internet.file_path("files/all.yaml"),
-            pool.to_owned() + &origin,
-        )?;
-        let mut up = internet.command_in_network(std::path::absolute(program()?)?);
-        up.args(["up", "--listen", SendingMta::Postroad.listen_address()])
-            .args(["--admin-listen", "off", "--log-format", "json"])
-            .args(["--hostname", "postroad.test", "--disk-bytes", "4GiB"])
-            .args([
-                "--resolver",
-                UNBOUND_IP,
-                "--tls-ca",
-                "ca.pem",
-                "-f",
-                "files",
-            ]);
+        let mut relay = new_relay(UNBOUND_IP)?;
+        relay.launcher = internet.command_in_network(relay.launcher.get_program());
+        relay.write_file("all.yaml", pool.to_owned() + &origin)?;
+        let listen = SendingMta::Postroad.listen_address();
+        let flags = [
+            "--listen",
+            listen,
+            "--log-format",
+            "json",
+            "--tls-ca",
+            "ca.pem",
+        ];
         fs::write(
             internet.file_path("resolver.yml"),
             "cache: {type: internal}\n",
@@ -86,7 +79,7 @@ impl SendingServers {
             .env_remove("https_proxy")
             .env_remove("HTTPS_PROXY");
         let others = [
-            start_with_log_file(&dir, "up", &mut up)?,
+            relay.start(&flags)?,
             start_with_log_file(&dir, "resolver", &mut resolver)?,
         ];
         let mut setup = PostfixConfig::new(SendingMta::Postfix.listen_address())
@@ -108,11 +101,11 @@ impl SendingServers {
             internet.command_in_network(name)
         })?;
         internet.wait_for_listener(MTA_STS_RESOLVER_ADDRESS)?;
-        internet.wait_for_listener(SendingMta::Postroad.listen_address())?;
+
         Ok(SendingServers {
             postfix,
             _others: others,
-            our_log: internet.file_path("up.log"),
+            relay,
         })
     }
 
@@ -154,7 +147,7 @@ impl SendingServers {
     }
 
     fn find_attempt_in_postroad_log(&self, to: &str) -> Option<LoggedDeliveryAttempt> {
-        let log = fs::read_to_string(&self.our_log).ok()?;
+        let log = self.relay.read_log();
         let mut events = log
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());

@@ -13,8 +13,8 @@ use free_port::free_port;
 use harness::mailbox::{FakeInternet, Provider};
 use harness::netns::NetworkNamespace;
 use harness::postfix::{self, Postfix, PostfixConfig};
-use harness::process::node::program;
 use harness::process::{LoadGenerator, MailWorkload};
+use harness::program::program;
 
 use super::relay::{SHOP_SENDER, SingleProcessRelay, mail_load};
 use super::{accepted_message_ids, documented};
@@ -80,7 +80,7 @@ async fn compare_with_postfix(minutes: u32) {
         .unwrap();
     let port = free_port().unwrap();
     let postfix = start_postfix(dir.path(), port);
-    let mut up = SingleProcessRelay::start(&ours, "").await;
+    let mut up = SingleProcessRelay::start(&ours, "");
 
     // One domain for each provider: Postfix limits its connections by domain, and would open more
     // for several.

@@ -36,7 +36,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
     let limits = format!("messagesPerSecond: {rate}");
     let entry = |provider: &Provider| provider_limits_yaml(&provider.name, &limits);
     let entries: Vec<String> = providers.iter().map(entry).collect();
-    let mut up = SingleProcessRelay::start(&internet, &pacing_field_yaml(&entries)).await;
+    let mut up = SingleProcessRelay::start(&internet, &pacing_field_yaml(&entries));
 
     let domain = |number: usize| format!("d{number}.p{}.test", number % PROVIDER_COUNT);
     let load = MailWorkload {
@@ -78,8 +78,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
     );
 
     // Stop the relay, so that no duplicate can follow.
-    up.process.terminate().unwrap();
-    up.process.wait_for_exit().await.unwrap();
+    up.process.stop().unwrap();
     for (number, provider) in providers.iter().enumerate() {
         let (name, record) = (&provider.name, provider.activity_snapshot());
         let sent: Vec<u64> = (number as u64..count as u64)

@@ -38,7 +38,7 @@ async fn relay_backs_off_from_throttling_provider_then_delivers() {
     };
     let internet = FakeInternet::start(vec![script]).unwrap();
     let provider = &internet.providers[0];
-    let up = SingleProcessRelay::start(&internet, RETRY_SETTINGS_YAML).await;
+    let up = SingleProcessRelay::start(&internet, RETRY_SETTINGS_YAML);
     let load = MailWorkload {
         connections: MESSAGE_COUNT,
         ..mail_load(SHOP_SENDER, 0..MESSAGE_COUNT as u64, &["busy.test"])

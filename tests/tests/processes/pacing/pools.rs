@@ -50,7 +50,7 @@ async fn up_sends_each_class_and_tenant_from_its_own_pool() {
         pool_yaml("bulk", "serves: {classes: [bulk]}"),
         pool_yaml("bank", "serves: {tenants: [bank]}"),
     ];
-    let relay = SingleProcessRelay::start(&internet, &pools.concat()).await;
+    let relay = SingleProcessRelay::start(&internet, &pools.concat());
     for (n, sender) in (0..).zip([SHOP_SENDER, NEWS_SENDER, BANK_SENDER]) {
         submit(&[relay.edge], sender, 2 * n..2 * n + 2).await;
     }

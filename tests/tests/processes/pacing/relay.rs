@@ -3,14 +3,11 @@
 
 use std::path::Path;
 
-use free_port::free_port;
+use harness::child::Process;
 use harness::mailbox::{FakeInternet, ProviderScript};
-use harness::process::node::{Process, program};
 use harness::process::{Cluster, ClusterSpec, MailWorkload};
-use harness::program::DISK_BYTES_FLAG_VALUE;
-use harness::wait::poll_until_ok;
-use tempfile::TempDir;
-use tokio::net::TcpStream;
+use harness::program::program;
+use harness::relay::Relay;
 
 /// A sender of the tenant `shop`, class `default`.
 pub const SHOP_SENDER: &str = "orders@shop.test";
@@ -102,12 +99,8 @@ pub async fn start_cluster(
 
 /// Starts every node, and waits until each is ready.
 pub async fn start_all_nodes(cluster: &mut Cluster) {
-    for name in cluster.node_names_with_prefix("") {
-        cluster.spawn_node(&name).unwrap();
-    }
-    for name in cluster.node_names_with_prefix("") {
-        cluster.wait_until_ready(&name).await.unwrap();
-    }
+    let names = cluster.node_names_with_prefix("");
+    cluster.start_nodes(&names).await.unwrap();
 }
 
 /// A running `postroad up`.
@@ -115,52 +108,32 @@ pub struct SingleProcessRelay {
     // Declared before the directory, so that the process stops before it is deleted.
     pub process: Process,
     pub edge: u16,
-    _dir: TempDir,
+    _relay: Relay,
 }
 
 impl SingleProcessRelay {
     /// Starts a relay that uses only the name server of `internet`.
-    pub async fn start(internet: &FakeInternet, field: &str) -> SingleProcessRelay {
-        SingleProcessRelay::start_with_files(internet, field, &[]).await
+    pub fn start(internet: &FakeInternet, field: &str) -> SingleProcessRelay {
+        SingleProcessRelay::start_with_files(internet, field, &[])
     }
 
     /// Like `start`, with these further paths and contents in the configuration directory.
-    pub async fn start_with_files(
+    pub fn start_with_files(
         internet: &FakeInternet,
         field: &str,
         more: &[(&str, &str)],
     ) -> SingleProcessRelay {
-        let (dir, edge) = (tempfile::tempdir().unwrap(), free_port().unwrap());
-        let (files, log) = (dir.path().join("files"), dir.path().join("up.log"));
-        std::fs::create_dir(&files).unwrap();
-        write_resources(&files, field);
+        let relay = Relay::new(program().unwrap(), &internet.resolver.to_string()).unwrap();
+        write_resources(&relay.resource_dir(), field);
         for (path, content) in more {
-            let path = files.join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, content).unwrap();
+            relay.write_file(path, content).unwrap();
         }
-        let args = [
-            "up".to_owned(),
-            format!("--data={}", dir.path().join("data").display()),
-            format!("--files={}", files.display()),
-            format!("--listen=127.0.0.1:{edge}"),
-            format!("--resolver={}", internet.resolver),
-            format!("--smtp-port={}", internet.smtp_port),
-            format!("--disk-bytes={DISK_BYTES_FLAG_VALUE}"),
-            "--admin-listen=off".to_owned(),
-            "--hostname=relay.test".to_owned(),
-        ];
-        let mut process = Process::start(program().unwrap(), "up", &args, &log, None).unwrap();
-        poll_until_ok(async || {
-            process.check_running().unwrap();
-            let connected = TcpStream::connect(("127.0.0.1", edge)).await;
-            connected.map_err(|error| format!("postroad up does not listen: {error}"))
-        })
-        .await;
+        let port = internet.smtp_port.to_string();
+        let flags = ["--smtp-port", &port, "--hostname", "relay.test"];
         SingleProcessRelay {
-            process,
-            edge,
-            _dir: dir,
+            process: relay.start(&flags).unwrap(),
+            edge: relay.smtp_address().port(),
+            _relay: relay,
         }
     }
 }

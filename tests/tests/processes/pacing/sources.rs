@@ -10,8 +10,8 @@ use harness::child::{Process, run};
 use harness::mailbox::{FakeInternet, Provider, ProviderResponse, ProviderScript, SmtpSessionStep};
 use harness::needs::has_programs;
 use harness::netns::NetworkNamespace;
-use harness::process::node::program;
 use harness::process::{Cluster, LoadGenerator};
+use harness::program::program;
 use harness::wait::{check_time_limit, poll_until_ok};
 
 use super::relay::{
@@ -230,7 +230,7 @@ async fn send_each_class_from_its_addresses(hosts: &Hosts) {
         ("secrets/gateway/username", "relay"),
         ("secrets/gateway/password", "secret"),
     ];
-    let relay = SingleProcessRelay::start_with_files(&internet, &resources.concat(), &login).await;
+    let relay = SingleProcessRelay::start_with_files(&internet, &resources.concat(), &login);
     let senders = [SHOP_SENDER, NEWS_SENDER, "on-call@alerts.test"];
     for (n, sender) in (0..).zip(senders) {
         submit(&[relay.edge], sender, 30 * n..30 * n + 30, "far.test").await;

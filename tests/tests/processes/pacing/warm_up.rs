@@ -118,7 +118,7 @@ async fn overflow_pool_takes_only_the_excess() {
         pool_yaml("main", NEW_SOURCE, "overflowPool: spare"),
         pool_yaml("spare", OLD_SOURCE, "serves: {}"),
     ];
-    let relay = SingleProcessRelay::start(&internet, &pools.concat()).await;
+    let relay = SingleProcessRelay::start(&internet, &pools.concat());
     let load = mail_load(SHOP_SENDER, 0..12, &["plain.test"]);
     let mut client = LoadGenerator::start(&[relay.edge], load);
     client.wait_until_done().await.unwrap();

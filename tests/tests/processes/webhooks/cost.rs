@@ -41,7 +41,7 @@ fn total_node_cpu_seconds(relay: &mut WebhookTestRelay) -> f64 {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement of three minutes, or eleven with SIZE=full; POSTROAD_BIN names a release build"]
 async fn mail_throughput_with_a_sink_and_without() {
-    harness::process::node::program().unwrap();
+    harness::program::program().unwrap();
     let began = Instant::now();
     let (down, failing) = (free_port().unwrap(), free_port().unwrap());
     let received = Arc::new(AtomicU64::new(0));

@@ -1,9 +1,9 @@
 //! Requests of the native API, and of those of Resend and SendGrid.
 
 use anyhow::{Result, bail};
+use harness::http::{Request, Response};
 use serde_json::{Value, json};
 
-use super::http::{Request, Response};
 use super::{Answer, Verdict, compose, queue_ids, ses};
 use crate::model::text;
 use crate::plan::{Api, Client, Field, Mail, Way};
@@ -44,7 +44,7 @@ pub fn submit(relay: &Relay, api: Api, mails: &[Mail]) -> Result<Vec<Answer>> {
             }),
         ),
     };
-    let response = request.send(mail.client.ip(), relay.http_port)?;
+    let response = request.send_from(mail.client.ip(), relay.http_port)?;
     Ok(mails
         .iter()
         .enumerate()

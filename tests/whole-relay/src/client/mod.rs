@@ -2,7 +2,6 @@
 
 mod api;
 mod compose;
-pub mod http;
 mod sendmail;
 mod ses;
 pub mod smtp;

@@ -16,7 +16,7 @@ pub fn submit(relay: &Relay, mail: &Mail) -> Result<Answer> {
     } else {
         &mail.sender
     };
-    let mut command = relay.command(&["sendmail", "-i", "-v", "-f", sender]);
+    let mut command = relay.postroad_command(&["sendmail", "-i", "-v", "-f", sender]);
     if let Some(notify) = mail.notify {
         command.args(["-N", notify]);
     }

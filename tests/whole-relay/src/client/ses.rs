@@ -4,10 +4,10 @@ use aws_lc_rs::{digest, hmac};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use data_encoding::HEXLOWER;
+use harness::http::{FORM, HOST, Request};
 use serde_json::{Value, json};
 
 use super::compose;
-use super::http::{FORM, HOST, Request};
 use crate::model::text;
 use crate::plan::{Api, Field, Mail, Way};
 use crate::relay::Relay;

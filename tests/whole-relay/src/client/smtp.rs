@@ -1,57 +1,14 @@
-//! An SMTP client that connects from a chosen address and reports each recipient's reply.
+//! Submits mail by SMTP from its client's address, and reports each recipient's reply.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpStream};
-
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use harness::wait::hang_timeout;
-use socket2::{Domain, Socket, Type};
+use harness::net::connect_from;
+use harness::smtp::SmtpSession;
 
 use super::{Answer, Verdict, compose};
 use crate::plan::{Client, Mail};
 use crate::relay::{ACCOUNT_PASSWORD, Relay};
-
-/// Connects from a loopback address to a port of the relay.
-pub fn connect(from: &str, port: u16) -> Result<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&SocketAddr::new(from.parse()?, 0).into())?;
-    socket.connect(&SocketAddr::from(([127, 0, 0, 1], port)).into())?;
-    socket.set_read_timeout(Some(hang_timeout()))?;
-    socket.set_tcp_nodelay(true)?;
-    Ok(socket.into())
-}
-
-struct Session(BufReader<TcpStream>);
-
-impl Session {
-    fn read_reply(&mut self) -> Result<String> {
-        let mut reply = String::new();
-        loop {
-            let start = reply.len();
-            ensure!(
-                self.0.read_line(&mut reply)? > 0,
-                "the relay closed the SMTP connection"
-            );
-            if reply.as_bytes().get(start + 3) != Some(&b'-') {
-                return Ok(reply);
-            }
-        }
-    }
-
-    fn ask(&mut self, command: &str) -> Result<String> {
-        self.0
-            .get_mut()
-            .write_all(format!("{command}\r\n").as_bytes())?;
-        self.read_reply()
-    }
-}
-
-/// Returns the relay's greeting.
-pub fn greeting(port: u16) -> Result<String> {
-    Session(BufReader::new(connect("127.0.0.1", port)?)).read_reply()
-}
 
 fn verdict(reply: &str) -> Verdict {
     match reply.chars().next() {
@@ -68,7 +25,7 @@ pub fn submit(relay: &Relay, mail: &Mail) -> Result<Answer> {
     } else {
         relay.smtp_port
     };
-    let mut session = Session(BufReader::new(connect(mail.client.ip(), port)?));
+    let mut session = SmtpSession::over(connect_from(mail.client.ip(), port)?)?;
     let answer = |reply: &str| Answer::new(mail, verdict(reply), reply);
     let mut commands = vec!["EHLO client.test".to_owned()];
     if let Client::Account { tenant, name } = mail.client {
@@ -81,12 +38,7 @@ pub fn submit(relay: &Relay, mail: &Mail) -> Result<Answer> {
         mail.sender,
         if is_ascii { "" } else { " SMTPUTF8" }
     ));
-    let mut reply = session.read_reply()?;
-    for command in commands {
-        if verdict(&reply) == Verdict::Accepted {
-            reply = session.ask(&command)?;
-        }
-    }
+    let mut reply = session.send_until_refused(&commands)?;
     if verdict(&reply) != Verdict::Accepted {
         return Ok(answer(&reply));
     }
@@ -96,7 +48,7 @@ pub fn submit(relay: &Relay, mail: &Mail) -> Result<Answer> {
         .unwrap_or_default();
     let (mut recipients, mut refusals) = (Vec::new(), String::new());
     for recipient in &mail.recipients {
-        reply = session.ask(&format!("RCPT TO:<{}>{notify}", recipient.written))?;
+        reply = session.send_command(&format!("RCPT TO:<{}>{notify}", recipient.written))?;
         match verdict(&reply) {
             Verdict::Accepted => recipients.extend(recipient.meant.clone()),
             _ if reply.starts_with("421") => return Ok(answer(&reply)),
@@ -104,7 +56,7 @@ pub fn submit(relay: &Relay, mail: &Mail) -> Result<Answer> {
         }
     }
     if !recipients.is_empty() {
-        reply = session.ask("DATA")?;
+        reply = session.send_command("DATA")?;
     }
     if !reply.starts_with("354") {
         return Ok(answer(&reply));
@@ -112,7 +64,7 @@ pub fn submit(relay: &Relay, mail: &Mail) -> Result<Answer> {
     let content = compose::mime(relay, mail).replace("\r\n.", "\r\n..");
     let mut answer = Answer {
         recipients,
-        ..answer(&session.ask(&format!("{content}."))?)
+        ..answer(&session.send_command(&format!("{content}."))?)
     };
     answer.text.push_str(&refusals);
     if answer.verdict == Verdict::Deferred {

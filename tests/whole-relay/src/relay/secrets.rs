@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Result, anyhow};
 use harness::child;
-use harness::process::node::program;
+use harness::program::program;
 use serde_json::Value;
 
 use crate::model::text;

@@ -3,10 +3,9 @@
 use std::fs;
 
 use anyhow::Result;
-use harness::child;
+use harness::http::Request;
 
 use super::Run;
-use crate::client::http::Request;
 use crate::finding::Rule;
 use crate::model::{items, text};
 use crate::names::BANNED;
@@ -39,8 +38,7 @@ impl Run<'_> {
         };
         let output = self
             .relay
-            .command(&["queue", verb, &id, "--yes", "-o", "json"])
-            .output()?;
+            .run_postroad(&["queue", verb, &id, "--yes", "-o", "json"]);
         let counts: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         self.note(format!("{verb} {mark}: {counts}"));
         if output.status.success() && counts["marked"] == 0 {
@@ -72,7 +70,7 @@ impl Run<'_> {
         let key = text(&self.relay.keys(tenant, "app")["api_key"]);
         let ask = |method| {
             let request = Request::new(method, &format!("/v1/messages/{id}")).with_key(key);
-            request.send("127.0.0.1", self.relay.http_port)
+            request.send_from("127.0.0.1", self.relay.http_port)
         };
         let (look_up, cancellation) = (ask("GET")?, ask("DELETE")?);
         self.note(format!(
@@ -141,20 +139,14 @@ impl Run<'_> {
     pub(super) fn restore(&mut self, early: &[Mail]) -> Result<()> {
         // A backup has neither the queue nor the history.
         self.drain()?;
-        child::run(
-            &mut self
-                .relay
-                .command(&["backup", "backup.tar.gz", "-f", "config"]),
-        )?;
-        self.relay.kill()?;
-        for name in ["config", "data", "spool"] {
+        self.relay
+            .run(&["backup", "backup.tar.gz", "-f", "resources"])?;
+        self.relay.kill();
+        for name in ["resources", "data", "spool"] {
             fs::remove_dir_all(self.relay.path(name))?;
         }
-        child::run(
-            &mut self
-                .relay
-                .command(&["restore", "backup.tar.gz", "-f", "config"]),
-        )?;
+        self.relay
+            .run(&["restore", "backup.tar.gz", "-f", "resources"])?;
         self.restores += 1;
         self.relay.start(self.version())?;
         for mail in early {
@@ -163,8 +155,7 @@ impl Run<'_> {
         self.settle()?;
         let output = self
             .relay
-            .command(&["restore", "backup.tar.gz", "--suppressions"])
-            .output()?;
+            .run_postroad(&["restore", "backup.tar.gz", "--suppressions"]);
         let printed =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         self.note(format!(
@@ -173,7 +164,7 @@ impl Run<'_> {
             printed.replace('\n', " ")
         ));
         // Restarting makes sure that every node has loaded the restored keys.
-        self.relay.kill()?;
+        self.relay.kill();
         self.relay.start(self.version())?;
         self.answered.clear();
         self.record

@@ -112,7 +112,7 @@ impl Run<'_> {
                 return Ok(());
             }
             // A running relay would take the jump for a slow listing, and pause for hours.
-            self.relay.kill()?;
+            self.relay.kill();
             self.relay.clock.advance(HOUR_SECONDS + 60)?;
             self.relay.start(self.version())?;
             self.flush_spool()?;

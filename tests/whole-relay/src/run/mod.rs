@@ -95,7 +95,7 @@ impl Run<'_> {
                 self.relay.wait_for_version(self.version())
             }
             Step::Kill => {
-                self.relay.kill()?;
+                self.relay.kill();
                 self.relay.start(self.version())
             }
             Step::Pause(domain) => self.pause(domain),

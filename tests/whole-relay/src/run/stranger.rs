@@ -1,11 +1,11 @@
 //! The stranger reads its mail, and tries each address, link and token in other positions.
 
 use anyhow::Result;
+use harness::http::{FORM, Request, Response};
 use harness::wait::wait_for;
 
 use super::Run;
 use super::reactions::Reaction;
-use crate::client::http::{FORM, Request, Response};
 use crate::client::queue_ids;
 use crate::dice::Dice;
 use crate::finding::Rule;
@@ -108,7 +108,8 @@ impl Run<'_> {
 
     fn ask_as_stranger(&self, request: &Request) -> Result<Response> {
         wait_for("an answer other than 503", || {
-            Ok(Some(request.send(STRANGER_IP, self.relay.http_port)?).filter(|it| it.status < 500))
+            Ok(Some(request.send_from(STRANGER_IP, self.relay.http_port)?)
+                .filter(|it| it.status < 500))
         })
     }
 

@@ -8,7 +8,7 @@ use rpc::{Role, pki};
 use tokio::process::Command;
 
 use super::{Cluster, path_to_string};
-use crate::process::node::program;
+use crate::program::program;
 use crate::wait::{hang_timeout, wait_flag};
 
 impl Cluster {
