@@ -1,6 +1,5 @@
 //! End-to-end tests of `postroad up` with the real binary, real sockets and a mock next hop.
 
-use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
 
 mod accounts;
@@ -53,7 +52,8 @@ mod version_4;
 mod world;
 
 use harness::wait::{wait_for_text, wait_until};
-use world::{MockSmtpServer, TestEnv, strip_trace_headers};
+use test_support::smtp_server::{ServerAction, SmtpServer, reply_with};
+use world::{TestEnv, strip_trace_headers};
 
 /// A test message with LF line endings and content that a faulty relay might alter: folding,
 /// leading dots, trailing spaces and 8-bit bytes.
@@ -90,12 +90,12 @@ fn assert_list_truncation_flag(env: &TestEnv) {
 
 #[test]
 fn message_arrives_unchanged_and_shutdown_is_graceful() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let up = env.start(&[]).unwrap();
     env.send_message(MESSAGE);
     assert_eq!(
-        strip_trace_headers(&sink.next_message(), "Subject:"),
+        strip_trace_headers(&sink.next_message().body, "Subject:"),
         lf_to_crlf(MESSAGE)
     );
 
@@ -156,7 +156,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     up.kill();
 
     let sink =
-        MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
+        SmtpServer::builder().start_on(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
     let up = env.start(&[]).unwrap();
     assert_eq!(waits("messages"), 1);
     assert!(
@@ -165,7 +165,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
             .success()
     );
     assert_eq!(
-        strip_trace_headers(&sink.next_message(), "Subject:"),
+        strip_trace_headers(&sink.next_message().body, "Subject:"),
         lf_to_crlf(MESSAGE)
     );
     wait_until(|| waits("messages") == 0);
@@ -173,29 +173,15 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     up.stop().unwrap();
 }
 
-/// Starts a mock server that replies to MAIL with `line`, and returns its port.
-fn start_rejecting_server(line: &'static str) -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    std::thread::spawn(move || {
-        for mut socket in listener.incoming().flatten() {
-            let mut lines = BufReader::new(socket.try_clone().unwrap()).lines();
-            let mut reply = "220 next.example";
-            while socket.write_all(format!("{reply}\r\n").as_bytes()).is_ok() {
-                reply = match lines.next() {
-                    Some(Ok(command)) if command.starts_with("MAIL") => line,
-                    Some(Ok(command)) if command != "QUIT" => "250 ok",
-                    _ => break,
-                };
-            }
-        }
-    });
-    port
-}
-
 #[test]
 fn next_hop_530_defers_mail_and_queue_list_shows_reply() {
-    let env = TestEnv::new(start_rejecting_server("530 5.7.0 Authentication required"));
+    let hop = SmtpServer::builder()
+        .script(|step| match step.name {
+            "MAIL" => reply_with("530 5.7.0 Authentication required"),
+            _ => ServerAction::Normal,
+        })
+        .start();
+    let env = TestEnv::new(hop.port());
     let up = env.start(&[]).unwrap();
     env.send_message(b"Subject: password\n\nNo umlaut.\n");
     let listed = || String::from_utf8(env.run_postroad(&["queue", "list"]).stdout).unwrap();

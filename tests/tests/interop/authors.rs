@@ -6,8 +6,7 @@ use base64::Engine;
 use harness::name_server::nxdomain_server_address;
 use harness::needs::has_programs;
 use harness::smtp::SmtpSession;
-use harness::wait::poll_until;
-use parking_lot::Mutex;
+use harness::wait::wait_for;
 
 use super::recording_hop::NextHops;
 use super::signatures::{DkimTestKey, verified_dkim_domains};
@@ -35,7 +34,7 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
     if !has_programs(&["openssl"]) {
         return Ok(());
     }
-    let (relay, next_hops) = (new_relay(&nxdomain_server_address())?, NextHops::new()?);
+    let (relay, mut next_hops) = (new_relay(&nxdomain_server_address())?, NextHops::new());
     relay.write_file("secrets/app/password", PASSWORD)?;
     let port = relay.smtp_address().port();
     let listener = format!(
@@ -50,7 +49,7 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
         DkimTestKey::new("news.test")?,
     ];
     for key in &keys {
-        let (domain, port) = (key.domain, next_hops.start(key.domain)?);
+        let (domain, port) = (key.domain, next_hops.start(key.domain));
         let name = domain.replace('.', "-");
         relay.write_file(&format!("secrets/{name}/private.key"), &key.private)?;
         let spec = format!(
@@ -75,14 +74,9 @@ fn signature_and_route_follow_the_rewritten_author() -> Result<()> {
         session.expect("MAIL FROM:<root@shop.test>", 250)?;
         session.expect("RCPT TO:<ann@far.test>", 250)?;
         session.send_content(format!("From: {given}\nTo: ann@far.test\n\ntext\n").as_bytes())?;
-        let arrived = Mutex::new(None);
-        poll_until(|| {
-            *arrived.lock() = next_hops.take_accepted().pop();
-            arrived.lock().is_some()
-        });
-        let arrived = arrived.into_inner().with_context(|| relay.read_log())?;
-        let content = arrived.content.replace('\r', "");
-        let content = content.strip_suffix(".\n").context("no final dot")?;
+        let arrived = wait_for("the message", || Ok(next_hops.take_accepted().pop()));
+        let arrived = arrived.with_context(|| relay.read_log())?;
+        let content = arrived.message.text().replace('\r', "");
         ensure!(content.contains(&format!("\nFrom: {sent}\n")), "{content}");
         let signers = verified_dkim_domains(content.as_bytes(), [&keys[0], &keys[1]])?;
         ensure!(signers == [domain], "{content}");

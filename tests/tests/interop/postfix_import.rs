@@ -65,9 +65,9 @@ impl Comparison {
         let configs = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/postfix_import");
         let yaml = fs::read_to_string(configs.join(format!("{name}.yaml")))?;
         let mut yaml = yaml.replace("%DIR%", &dir.path().to_string_lossy());
-        let next_hops = NextHops::new()?;
+        let mut next_hops = NextHops::new();
         for name in ["relay", "second", "third"] {
-            let address = format!("[127.0.0.1]:{}", next_hops.start(name)?);
+            let address = format!("[127.0.0.1]:{}", next_hops.start(name));
             yaml = yaml.replace(&format!("%{name}%"), &address);
         }
         Ok(Comparison {
@@ -218,7 +218,8 @@ fn send_message<'a>(server: &str, number: usize, message: &'a Value) -> Result<V
 
 /// Returns the values of the fields with this name, separated by commas.
 fn field_values(transaction: &Transaction, name: &str) -> String {
-    let header = transaction.content.split("\r\n\r\n").next();
+    let content = transaction.message.text();
+    let header = content.split("\r\n\r\n").next();
     let values: Vec<_> = split_fields(header.unwrap_or_default().as_bytes())
         .filter(|field| field.has_name(name.as_bytes()))
         .map(|field| String::from_utf8_lossy(field.value.trim_ascii()))
@@ -231,9 +232,9 @@ fn describe(transaction: &Transaction, message: &Value) -> Vec<String> {
     let names = std::iter::once("From").chain(list(&message["show"]).iter().map(text));
     let fields = names.map(|name| format!("{name}={}", field_values(transaction, name)));
     let fields = fields.collect::<Vec<_>>().join("; ");
-    let (next_hop, sender) = (&transaction.next_hop, &transaction.sender);
+    let (next_hop, sender) = (&transaction.next_hop, &transaction.message.from);
     let line = |to| format!("{next_hop} gets <{sender}> to <{to}>; {fields}");
-    transaction.recipients.iter().map(line).collect()
+    transaction.message.to.iter().map(line).collect()
 }
 
 fn compare(name: &str) -> Result<()> {

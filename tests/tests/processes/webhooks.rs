@@ -19,11 +19,10 @@ use harness::needs::has_programs;
 use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
 use harness::wait::{eventually, hang_timeout};
 use serde_json::{Value, json};
+use test_support::smtp_server::self_signed_tls;
 use tokio::time::sleep;
 
-use receiver::{
-    ReceivedWebhookRequests, WebhookRequest, generate_tls_certificate, start_webhook_receiver,
-};
+use receiver::{ReceivedWebhookRequests, WebhookRequest, start_webhook_receiver};
 use relay::{
     RECIPIENT_DOMAIN, SETUP_PROGRAMS, WebhookTestRelay, read_webhooks_doc, webhooks_doc_code_block,
 };
@@ -84,7 +83,7 @@ async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
     let (port, inbox, (pem, tls)) = (
         free_port().unwrap(),
         ReceivedWebhookRequests::default(),
-        generate_tls_certificate(),
+        self_signed_tls(&["127.0.0.1"]),
     );
     let kept = inbox.clone();
     start_webhook_receiver(port, Some(tls), move |request| kept.accept(request));

@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use harness::child::combined_output;
+use test_support::smtp_server::SmtpServer;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// A domain whose senders must log in with an account.
 const DOMAIN: &str = "\
@@ -228,8 +229,8 @@ fn add_without_directory_prints_resource_and_settings() {
 
 #[test]
 fn account_with_secret_works_without_leaking_password() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let files = ResourceDir::new(&env);
     let account = "apiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {name: web}\n\
                    spec: {senders: [shop.example], secretName: web}\n";
@@ -266,7 +267,7 @@ fn account_with_secret_works_without_leaking_password() {
         combined_output(&sent),
         env.read_log()
     );
-    assert!(String::from_utf8_lossy(&sink.next_message()).contains("with ESMTPSA"));
+    assert!(sink.next_message().text().contains("with ESMTPSA"));
     let refused = send("wrong");
     assert_eq!(
         refused.status.code(),
@@ -285,7 +286,7 @@ fn account_with_secret_works_without_leaking_password() {
 
 #[test]
 fn applied_pools_configure_listener_and_smart_host() {
-    let provider = MockSmtpServer::start();
+    let provider = SmtpServer::start();
     let env = TestEnv::new(9);
     let files = ResourceDir::new(&env);
     let port = free_port::free_port().unwrap();
@@ -294,7 +295,7 @@ fn applied_pools_configure_listener_and_smart_host() {
          spec: {{listeners: [{{name: apps, protocol: Submission, port: {port}, auth: Required}}]}}\n---\n\
          apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\n\
          spec: {{egress: {{smartHost: {{host: 127.0.0.1, port: {}}}}}}}\n",
-        provider.port
+        provider.port()
     );
     fs::write(files.dir.join("pools.yaml"), pools).unwrap();
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
@@ -324,7 +325,7 @@ fn applied_pools_configure_listener_and_smart_host() {
     );
     let sent = command.output().unwrap();
     assert!(sent.status.success(), "{}", combined_output(&sent));
-    assert!(String::from_utf8_lossy(&provider.next_message()).contains("with ESMTPSA"));
+    assert!(provider.next_message().text().contains("with ESMTPSA"));
     up.stop().unwrap();
 }
 

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 use harness::child::combined_output;
 use harness::wait::{check_time_limit, wait_until};
+use test_support::smtp_server::SmtpServer;
 
 use crate::queue_list_json;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 mod waiting;
 
@@ -48,7 +49,7 @@ fn manual_retry_skips_connection_backoff() {
     );
 
     let sink =
-        MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
+        SmtpServer::builder().start_on(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
     let started = Instant::now();
     let out = env.run_postroad(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
     assert!(out.status.success(), "{}", combined_output(&out));

@@ -7,9 +7,10 @@ use free_port::free_port;
 use harness::child::combined_output;
 use harness::wait::{wait_for_text, wait_until};
 use serde_json::Value;
+use test_support::smtp_server::SmtpServer;
 
 use crate::queue_list_json;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// Creates a test environment with tenants `a` and `b`, which send from a.example and b.example.
 /// The delivery pool uses the smart hosts `pool_hosts`; only tenant `b` has its own, `own_hosts`.
@@ -70,12 +71,12 @@ fn wait_for_summary_count(env: &TestEnv, field: &str, count: u64) {
 
 #[test]
 fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
-    let sink = MockSmtpServer::start();
+    let sink = SmtpServer::start();
     let slow = "recipientDomains: [slow.example], limits: {messagesPerHour: 1}";
     let hosts = format!(
         "{}, {}",
-        smart_host_yaml(sink.port, slow),
-        smart_host_yaml(sink.port, "")
+        smart_host_yaml(sink.port(), slow),
+        smart_host_yaml(sink.port(), "")
     );
     let env = two_tenant_env(&hosts, "");
     let up = env.start(&[]).unwrap();

@@ -2,8 +2,9 @@
 
 use harness::child::combined_output;
 use harness::wait::{wait_for_text, wait_until};
+use test_support::smtp_server::SmtpServer;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// Waits until the `/readyz` response contains `text`, and returns the response.
 fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
@@ -15,8 +16,8 @@ fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
 
 #[test]
 fn emptied_file_is_reported_and_previous_config_stays() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let up = env.start(&[]).unwrap();
     let file = env.resource_dir().join("domain.yaml");
     let declared = std::fs::read(&file).unwrap();

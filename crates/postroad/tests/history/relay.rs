@@ -1,10 +1,7 @@
 //! Test relay for example.com, with a target for example.net and a smart host, plus a mock server
 //! for all next hops.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use test_support::smtp_server::{ServerAction, SmtpServer, Step, reply_with};
 
 use crate::world::TestEnv;
 
@@ -69,38 +66,20 @@ pub fn until(env: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> 
 }
 
 fn start_mock_server() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let bob_was_greylisted = Arc::new(AtomicBool::new(false));
-    std::thread::spawn(move || {
-        for socket in listener.incoming().map_while(Result::ok) {
-            let bob_was_greylisted = bob_was_greylisted.clone();
-            std::thread::spawn(move || serve_smtp_session(&socket, &bob_was_greylisted));
+    let mut greylists_bob = true;
+    let script = move |step: &Step| match (step.name, step.address().split('@').next()) {
+        ("RCPT", Some("bob")) if std::mem::take(&mut greylists_bob) => {
+            reply_with("451 4.7.1 greylisted")
         }
-    });
-    port
-}
-
-fn serve_smtp_session(mut socket: &TcpStream, bob_was_greylisted: &AtomicBool) -> Option<()> {
-    let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
-    let mut write_line = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
-    write_line("220 next.example")?;
-    loop {
-        let reply = match lines.next()?.split('@').next()? {
-            "RCPT TO:<bob" if !bob_was_greylisted.swap(true, Ordering::SeqCst) => {
-                "451 4.7.1 greylisted"
-            }
-            "RCPT TO:<dave" => "450 4.2.2 mailbox full",
-            "RCPT TO:<erin" => "550 5.1.1 no such user",
-            "RCPT TO:<odd" => "450 4.2.0 \x1b[2J\u{9b}H\u{202e}odd reply",
-            "DATA" => {
-                write_line("354 go on")?;
-                lines.find(|line| line == ".")?;
-                "250 2.0.0 Ok: queued as 4XkT2p0Zq1"
-            }
-            "QUIT" => return write_line("221 bye"),
-            _ => "250 ok",
-        };
-        write_line(reply)?;
-    }
+        ("RCPT", Some("dave")) => reply_with("450 4.2.2 mailbox full"),
+        ("RCPT", Some("erin")) => reply_with("550 5.1.1 no such user"),
+        ("RCPT", Some("odd")) => reply_with("450 4.2.0 \x1b[2J\u{9b}H\u{202e}odd reply"),
+        ("DOT", _) => reply_with("250 2.0.0 Ok: queued as 4XkT2p0Zq1"),
+        _ => ServerAction::Normal,
+    };
+    SmtpServer::builder()
+        .extensions(&[])
+        .script(script)
+        .start()
+        .detach()
 }

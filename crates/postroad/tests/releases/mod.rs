@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use harness::needs::has_programs;
+use test_support::smtp_server::SmtpServer;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 mod version_6;
 
@@ -68,7 +69,7 @@ fn unpack_fixture(release: u32, name: &str, env: &TestEnv) {
     assert!(unpacked.unwrap().success());
 }
 
-fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmtpServer) {
+fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &SmtpServer) {
     let env = TestEnv::new(0);
     unpack_fixture(release, name, &env);
     std::fs::rename(env.data_dir().with_file_name(dir), env.data_dir()).unwrap();
@@ -91,7 +92,7 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
     );
     let mut arrived = HashSet::new();
     while !pending.is_empty() {
-        let id = verified_message_id(&sink.next_message());
+        let id = verified_message_id(&sink.next_message().body);
         assert!(
             sent.contains_key(&id),
             "{id} was never sent, or had arrived before"
@@ -138,7 +139,7 @@ fn data_of_each_release_opens_without_loss() {
     if !has_programs(&["tar", "gzip"]) {
         return;
     }
-    let sink = MockSmtpServer::with_listener(TcpListener::bind(NEXT_HOP_ADDRESS).unwrap());
+    let sink = SmtpServer::builder().start_on(TcpListener::bind(NEXT_HOP_ADDRESS).unwrap());
     for release in [1, 2, 3] {
         assert_opens_without_loss(release, "up-stopped", "d1", &sink);
         assert_opens_without_loss(release, "up-killed", "d2", &sink);

@@ -9,10 +9,11 @@ use harness::child::Process;
 use harness::needs::has_programs;
 use harness::wait::wait_until;
 use serde_json::{Value, json};
+use test_support::smtp_server::SmtpServer;
 
 use super::unpack_fixture;
 use crate::http_api::call;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// When the scheduled message is due, in Unix milliseconds: 2027-01-26T13:29:17Z.
 const SEND_TIME_MS: u64 = 1_800_970_157_000;
@@ -20,7 +21,7 @@ const SEND_TIME_MS: u64 = 1_800_970_157_000;
 /// The unpacked fixture, whose resource directory is still to be filled.
 struct Release {
     env: TestEnv,
-    hop: MockSmtpServer,
+    hop: SmtpServer,
     http_port: u16,
     facts: Value,
 }
@@ -32,7 +33,7 @@ impl Release {
         fs::remove_dir_all(env.resource_dir()).unwrap();
         let facts = fs::read(env.dir.path().join("facts.json")).unwrap();
         Release {
-            hop: MockSmtpServer::start(),
+            hop: SmtpServer::start(),
             http_port: free_port().unwrap(),
             facts: serde_json::from_slice(&facts).unwrap(),
             env,
@@ -44,7 +45,7 @@ impl Release {
         let text = fs::read_to_string(self.env.resource_dir().join("relay.yaml")).unwrap();
         let text = text
             .replace("23901", &self.env.smtp_address().port().to_string())
-            .replace("23902", &self.hop.port.to_string())
+            .replace("23902", &self.hop.port().to_string())
             .replace("23903", &self.http_port.to_string());
         self.env.write_resource_file("relay", &text);
         let relay = self.env.start(arguments).unwrap();
@@ -79,8 +80,8 @@ impl Release {
     /// Skips other mail, because the scheduled message arrives once its date has passed.
     fn message_with(&self, text: &str) -> String {
         let mut messages = std::iter::repeat_with(|| self.hop.next_message());
-        let found = messages.find(|message| String::from_utf8_lossy(message).contains(text));
-        String::from_utf8(found.unwrap()).unwrap()
+        let found = messages.find(|message| message.text().contains(text));
+        found.unwrap().text()
     }
 
     fn assert_keys_and_suppression_work(&self) {

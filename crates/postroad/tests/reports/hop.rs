@@ -1,11 +1,10 @@
-//! A configurable mock SMTP server that records what it receives.
+//! A next hop that also records the attempts that it rejects.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use harness::wait::hang_timeout;
+use test_support::smtp_server::{ServerAction, SmtpServer, Step, reply_with};
 
 /// Configures the replies of the mock SMTP server.
 #[derive(Clone, Copy, Default)]
@@ -32,22 +31,35 @@ pub struct RecordedDeliveryAttempt {
 pub struct MockNextHop {
     pub port: u16,
     recorded: Receiver<RecordedDeliveryAttempt>,
+    _server: SmtpServer,
 }
 
 impl MockNextHop {
     pub fn start(behaviour: MockNextHopConfig) -> MockNextHop {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
         let (sender, recorded) = channel();
-        std::thread::spawn(move || {
-            for socket in listener.incoming().flatten() {
-                let sender = sender.clone();
-                // Serve each connection on its own thread, so that a disconnect does not stop the
-                // server.
-                std::thread::spawn(move || serve_session(socket, behaviour, &sender));
+        let script = move |step: &Step| {
+            let rejection = behaviour.reject_with.filter(|_| step.name == "RCPT");
+            if rejection.is_some() || step.ends_message {
+                // The test may have ended.
+                let _ = sender.send(RecordedDeliveryAttempt {
+                    ehlo_name: step.message.ehlo_name.clone(),
+                    mail: step.message.mail.clone(),
+                    rcpt: step.message.rcpt.last().cloned().unwrap_or_default(),
+                    content: step.message.text(),
+                });
             }
-        });
-        MockNextHop { port, recorded }
+            rejection.map_or(ServerAction::Normal, reply_with)
+        };
+        let mut server = SmtpServer::builder().script(script);
+        if !behaviour.offers_8bitmime {
+            server = server.extensions(&["PIPELINING"]);
+        }
+        let server = server.start();
+        MockNextHop {
+            port: server.port(),
+            recorded,
+            _server: server,
+        }
     }
 
     pub fn next_attempt(&self) -> RecordedDeliveryAttempt {
@@ -58,71 +70,4 @@ impl MockNextHop {
     pub fn is_silent_for(&self, time: Duration) -> bool {
         self.recorded.recv_timeout(time).is_err()
     }
-}
-
-fn serve_session(
-    socket: TcpStream,
-    behaviour: MockNextHopConfig,
-    sender: &Sender<RecordedDeliveryAttempt>,
-) -> Option<()> {
-    let mut out = socket.try_clone().ok()?;
-    let mut lines = BufReader::new(socket);
-    let mut write_line = |text: &str| out.write_all(format!("{text}\r\n").as_bytes()).ok();
-    let mut recorded = RecordedDeliveryAttempt::default();
-    write_line("220 next.example")?;
-    loop {
-        let line = read_crlf_line(&mut lines)?;
-        match line.split(' ').next()? {
-            "EHLO" => {
-                recorded.ehlo_name = line[5..].to_owned();
-                write_line("250-next.example")?;
-                if behaviour.offers_8bitmime {
-                    write_line("250-8BITMIME")?;
-                }
-                write_line("250 PIPELINING")?;
-            }
-            "MAIL" => {
-                recorded.mail = line;
-                write_line("250 ok")?;
-            }
-            "RCPT" => match behaviour.reject_with {
-                Some(text) => {
-                    let hello = recorded.ehlo_name.clone();
-                    sender.send(std::mem::take(&mut recorded)).ok()?;
-                    recorded.ehlo_name = hello;
-                    write_line(text)?;
-                }
-                None => {
-                    recorded.rcpt = line;
-                    write_line("250 ok")?;
-                }
-            },
-            "DATA" if behaviour.reject_with.is_some() => write_line("503 no recipient")?,
-            "DATA" => {
-                write_line("354 go on")?;
-                loop {
-                    let line = self::read_crlf_line(&mut lines)?;
-                    if line == "." {
-                        break;
-                    }
-                    recorded.content += line.strip_prefix('.').unwrap_or(&line);
-                    recorded.content += "\r\n";
-                }
-                let hello = recorded.ehlo_name.clone();
-                sender.send(std::mem::take(&mut recorded)).ok()?;
-                recorded.ehlo_name = hello;
-                write_line("250 taken")?;
-            }
-            "QUIT" => return write_line("221 bye"),
-            _ => write_line("250 ok")?,
-        }
-    }
-}
-
-/// Reads the next line without its CRLF. Returns `None` if there is no complete line.
-pub fn read_crlf_line(lines: &mut impl BufRead) -> Option<String> {
-    let mut line = Vec::new();
-    lines.read_until(b'\n', &mut line).ok()?;
-    let text = String::from_utf8_lossy(&line);
-    text.strip_suffix("\r\n").map(str::to_owned)
 }

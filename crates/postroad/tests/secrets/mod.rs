@@ -3,7 +3,9 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::world::{MockSmtpServer, TestEnv};
+use test_support::smtp_server::SmtpServer;
+
+use crate::world::TestEnv;
 
 /// The base64 body of a PEM private key that was generated for these tests.
 const PRIVATE_KEY_BASE64: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
@@ -37,8 +39,8 @@ fn non_private_paths(dir: &Path) -> Vec<PathBuf> {
 fn data_directory_is_private_regardless_of_umask() {
     // Clear the umask. The programs that this test starts inherit it.
     rustix::process::umask(rustix::fs::Mode::empty());
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let up = env.start(&[]).unwrap();
     env.send_message(b"Subject: x\n\nbody\n");
     sink.next_message();
@@ -74,7 +76,7 @@ fn data_directory_is_private_regardless_of_umask() {
 
 #[test]
 fn key_errors_name_the_file_and_never_leak_the_key() {
-    let env = TestEnv::new(MockSmtpServer::start().port);
+    let env = TestEnv::new(SmtpServer::start().detach());
     let _up = env.start(&[]).unwrap();
     let dir = env.dir.path().join("keys");
     std::fs::create_dir_all(dir.join("secrets/s")).unwrap();

@@ -1,9 +1,7 @@
 //! Tests of suppression entries for whole domains, and of entries that would have no effect.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-
 use harness::wait::wait_until;
+use test_support::smtp_server::{ServerAction, SmtpServer};
 
 use super::relay::{SENDER_ADDRESS, SuppressionTestRelay};
 
@@ -88,13 +86,19 @@ fn unknown_tenant_or_unsupported_wildcard_warns() {
 fn an_entry_stops_mail_that_already_waits_on_a_delivery_node() {
     let relay = SuppressionTestRelay::new();
     relay.start_and_wait_until_ready().stop().unwrap();
-    let slow = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = slow.local_addr().unwrap().port().to_string();
+    let slow = SmtpServer::builder()
+        .script(|step| match (step.name, step.nth) {
+            ("CONNECT", 0) => ServerAction::Wait,
+            ("CONNECT" | "MAIL", _) => ServerAction::Hang,
+            _ => ServerAction::Normal,
+        })
+        .start();
+    let port = slow.port().to_string();
     let _up = relay.place.start(&["--smtp-port", &port]).unwrap();
     relay.send_message(SENDER_ADDRESS, "bob@[127.0.0.1]");
     // Once the delivery node connects, the message has passed the suppression check and waits for
     // the greeting.
-    let (mut socket, _) = slow.accept().unwrap();
+    wait_until(|| slow.step_count("CONNECT") > 0);
     relay.run_command("suppress add *@[127.0.0.1]");
     // Wait until the delivery node has loaded the entry, which shows when it suppresses new mail.
     wait_until(|| {
@@ -103,10 +107,8 @@ fn an_entry_stops_mail_that_already_waits_on_a_delivery_node() {
             .run_command("log --result suppressed")
             .contains("eve@")
     });
-    let mut lines = BufReader::new(socket.try_clone().unwrap()).lines();
-    socket.write_all(b"220 next.example\r\n").unwrap();
-    assert!(lines.next().unwrap().unwrap().starts_with("EHLO"));
-    socket.write_all(b"250 next.example\r\n").unwrap();
+    slow.proceed();
+    wait_until(|| slow.step_count("EHLO") > 0);
     wait_until(|| {
         relay
             .run_command("log --result suppressed")

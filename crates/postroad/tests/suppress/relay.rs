@@ -1,13 +1,10 @@
 //! A relay for example.com whose outbound mail goes to `[127.0.0.1]`, and the mail server behind
 //! it.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::mpsc;
-
 use harness::child::Process;
-use harness::wait::{hang_timeout, wait_until};
+use harness::wait::wait_until;
 use serde_json::Value;
+use test_support::smtp_server::{ServerAction, SmtpServer, reply_with};
 
 use crate::world::TestEnv;
 
@@ -18,30 +15,26 @@ type RecipientsAndContent = (String, String);
 
 pub struct SuppressionTestRelay {
     pub place: TestEnv,
-    port: u16,
-    received: mpsc::Receiver<RecipientsAndContent>,
+    /// It accepts every recipient except `gone@`.
+    server: SmtpServer,
 }
 
 impl SuppressionTestRelay {
     pub fn new() -> SuppressionTestRelay {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let (sender, received) = mpsc::channel();
-        std::thread::spawn(move || {
-            for socket in listener.incoming().map_while(Result::ok) {
-                let sender = sender.clone();
-                std::thread::spawn(move || serve_smtp_session(&socket, &sender));
-            }
-        });
-        let env = TestEnv::new(port);
+        let server = SmtpServer::builder()
+            .extensions(&[])
+            .script(|step| match step.name {
+                "RCPT" if step.address().starts_with("gone@") => {
+                    reply_with("550 5.1.1 no such user")
+                }
+                _ => ServerAction::Normal,
+            })
+            .start();
+        let env = TestEnv::new(server.port());
         let inbound = std::fs::read_to_string(env.resource_dir().join("domain.yaml")).unwrap();
         let both = "outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}, inbound:";
         env.write_resource_file("domain", &inbound.replace("inbound:", both));
-        SuppressionTestRelay {
-            place: env,
-            port,
-            received,
-        }
+        SuppressionTestRelay { place: env, server }
     }
 
     /// Starts the relay and waits until every shard accepts suppressions. A new cluster must first
@@ -61,7 +54,7 @@ impl SuppressionTestRelay {
 
     pub fn start_process(&self) -> Process {
         self.place
-            .start(&["--smtp-port", &self.port.to_string()])
+            .start(&["--smtp-port", &self.server.port().to_string()])
             .unwrap()
     }
 
@@ -92,9 +85,10 @@ impl SuppressionTestRelay {
     }
 
     pub fn next_delivered_message(&self) -> RecipientsAndContent {
-        self.received
-            .recv_timeout(hang_timeout())
-            .expect("a message arrives")
+        let message = self.server.next_message();
+        let text = message.text();
+        let lines = Vec::from_iter(text.lines().map(str::trim));
+        (message.to.join(","), lines.join(" "))
     }
 
     /// Returns the next message, which must be a bounce to the sender.
@@ -102,38 +96,5 @@ impl SuppressionTestRelay {
         let (to, content) = self.next_delivered_message();
         assert_eq!(to, SENDER_ADDRESS, "{content}");
         content
-    }
-}
-
-/// Serves one SMTP session, accepting every recipient except `gone@`.
-fn serve_smtp_session(
-    mut socket: &TcpStream,
-    sender: &mpsc::Sender<RecipientsAndContent>,
-) -> Option<()> {
-    let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
-    let mut write_line = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
-    let mut recipients = Vec::new();
-    write_line("220 next.example")?;
-    loop {
-        let line = lines.next()?;
-        match line.get(..4)? {
-            "MAIL" => recipients.clear(),
-            "RCPT" if line.contains("<gone@") => {
-                write_line("550 5.1.1 no such user")?;
-                continue;
-            }
-            "RCPT" => recipients.push(line.split(['<', '>']).nth(1)?.to_owned()),
-            "DATA" => {
-                write_line("354 go on")?;
-                let content = lines.by_ref().take_while(|line| line != ".");
-                let content: Vec<String> = content.map(|line| line.trim().to_owned()).collect();
-                sender
-                    .send((recipients.join(","), content.join(" ")))
-                    .ok()?;
-            }
-            "QUIT" => return write_line("221 bye"),
-            _ => {}
-        }
-        write_line("250 ok")?;
     }
 }

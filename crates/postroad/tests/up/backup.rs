@@ -3,7 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use test_support::smtp_server::SmtpServer;
+
+use crate::world::TestEnv;
 
 /// Retries a command until it succeeds. A new queue accepts suppressions only after it has upgraded
 /// its storage format.
@@ -14,8 +16,8 @@ fn run_until_success(env: &TestEnv, arguments: &[&str]) -> String {
 
 #[test]
 fn a_backup_says_that_applied_configuration_is_not_included() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let (path, files) = (env.dir.path().join("backup.tar.gz"), env.resource_dir());
     let (path, files) = (path.to_str().unwrap(), files.to_str().unwrap());
     let _up = env.start_without_files(&[]).unwrap();
@@ -31,8 +33,8 @@ fn a_backup_says_that_applied_configuration_is_not_included() {
 
 #[test]
 fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
-    let sink = MockSmtpServer::start();
-    let (old, new) = (TestEnv::new(sink.port), TestEnv::new(sink.port));
+    let sink = SmtpServer::start();
+    let (old, new) = (TestEnv::new(sink.port()), TestEnv::new(sink.port()));
     let path = old.dir.path().join("backup.tar.gz");
     let (file, from, to) = (
         path.to_str().unwrap(),

@@ -7,9 +7,10 @@ use harness::child::Process;
 use harness::http::Request;
 use harness::wait::{wait_for_text, wait_until};
 use serde_json::Value;
+use test_support::smtp_server::SmtpServer;
 
 use crate::commands::{MESSAGES_TO_TRIGGER_BACKOFF, wait_for_backoff};
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// The HTTP Basic credentials `shop:one`, in base64.
 const SHOP_TENANT_BASIC_AUTH: &str = "c2hvcDpvbmU=";
@@ -76,8 +77,8 @@ fn http_get(web: &str, login: &str, path: &str) -> (u16, String) {
 
 #[test]
 fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
-    let (sink, port) = (MockSmtpServer::start(), free_port().unwrap());
-    let env = TestEnv::new(sink.port);
+    let (sink, port) = (SmtpServer::start(), free_port().unwrap());
+    let env = TestEnv::new(sink.port());
     configure_catch_inbox(&env, port);
     let _up = env.start(&[]).unwrap();
     for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
@@ -88,7 +89,7 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
     // This message goes to the same domain as the caught mail, but must not be delayed by the
     // inbox's backoff.
     env.send_message(b"Subject: allowed\n\nHello\n");
-    let delivered = String::from_utf8(sink.next_message()).unwrap();
+    let delivered = sink.next_message().text();
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
 
     let (_inbox, _, web) = start_inbox(&env, port, &[("default", "three")]);
@@ -105,8 +106,8 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
 
 #[test]
 fn each_tenant_sees_only_its_own_caught_mail() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let tenants = [("shop", "one\n"), ("blog", "two"), ("default", "\n")];
     let (_inbox, port, web) = start_inbox(&env, 0, &tenants);
     configure_catch_inbox(&env, port);
@@ -114,7 +115,7 @@ fn each_tenant_sees_only_its_own_caught_mail() {
         let domain = format!(
             "kind: RelayDomain\nmetadata: {{name: d, namespace: {tenant}}}\nspec: {{domain: \
              {tenant}.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}",
-            sink.port
+            sink.port()
         );
         write_resource(&env, tenant, &domain);
     }
@@ -145,7 +146,7 @@ fn each_tenant_sees_only_its_own_caught_mail() {
     // Check that only the message to the address in `onlyTo` reaches the real next hop, and that no
     // caught message came before it.
     env.send_message(b"Subject: allowed\n\nHello\n");
-    let delivered = String::from_utf8(sink.next_message()).unwrap();
+    let delivered = sink.next_message().text();
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
     assert!(!delivered.contains("X-Postroad-Inbox"), "{delivered}");
 }

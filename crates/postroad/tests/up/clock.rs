@@ -5,9 +5,10 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use harness::wait::wait_for_text;
+use test_support::smtp_server::SmtpServer;
 
 use crate::MESSAGE;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -103,8 +104,8 @@ fn a_start_with_the_clock_ahead_deletes_nothing() {
 
 #[test]
 fn clock_correction_needs_no_restart() {
-    let sink = MockSmtpServer::start();
-    let env = env_with_shiftable_clock(sink.port);
+    let sink = SmtpServer::start();
+    let env = env_with_shiftable_clock(sink.port());
     // This is the first start, so the certificates and cluster time begin in the future.
     set_clock_days_ahead(&env, 400);
     let _up = env.start(&[]).unwrap();

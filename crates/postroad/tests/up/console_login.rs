@@ -3,8 +3,9 @@
 use harness::child::{Process, Signal};
 use harness::http::{Request, Response};
 use harness::wait::hang_timeout;
+use test_support::smtp_server::SmtpServer;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// Starts `postroad console`. Returns it, its address and the path of its login link.
 pub fn start_console(env: &TestEnv) -> (Process, String, String) {
@@ -27,8 +28,8 @@ fn assert_http_status(response: &Response, status: u16) {
 
 #[test]
 fn the_printed_link_logs_one_browser_in() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let up_address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
     let _up = env.start(&["--web-listen", &up_address]).unwrap();
     assert_http_status(&http_get(&up_address, "/", &up_address, ""), 401);

@@ -1,39 +1,25 @@
 //! Tests that a message whose delivery repeatedly crashes `postroad up` is held, and that no other
 //! message is.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use harness::wait::{Deadline, wait_for_text};
+use test_support::smtp_server::{ServerAction, SmtpServer};
 
-use crate::world::{MockSmtpServer, TestEnv};
-
-/// Serves an SMTP session that forwards each RCPT command to the test and never replies to it.
-fn serve_stalling_session(mut socket: &TcpStream, sender: &mpsc::Sender<String>) -> Option<()> {
-    socket.write_all(b"220 next.example\r\n").ok()?;
-    for line in BufReader::new(socket).lines().map_while(Result::ok) {
-        if line.starts_with("RCPT") {
-            sender.send(line).ok()?;
-        } else {
-            socket.write_all(b"250 ok\r\n").ok()?;
-        }
-    }
-    Some(())
-}
+use crate::world::TestEnv;
 
 #[test]
 fn a_message_that_keeps_crashing_up_is_held() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let env = TestEnv::new(listener.local_addr().unwrap().port());
     let (sender, recipients) = mpsc::channel();
-    std::thread::spawn(move || {
-        for socket in listener.incoming().map_while(Result::ok) {
-            let sender = sender.clone();
-            std::thread::spawn(move || serve_stalling_session(&socket, &sender));
-        }
-    });
+    let stalling = SmtpServer::builder()
+        .script(move |step| match step.name {
+            "RCPT" if sender.send(()).is_ok() => ServerAction::Hang,
+            _ => ServerAction::Normal,
+        })
+        .start();
+    let env = TestEnv::new(stalling.port());
     // The host of example.org withholds its greeting, so the harmless message to it is in flight at
     // every crash.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -69,6 +55,6 @@ fn a_message_that_keeps_crashing_up_is_held() {
     }
     let list = || crate::queue_list_json(&env, &[]).to_string();
     wait_for_text(list, |list| list.contains("crashed repeatedly"));
-    MockSmtpServer::with_listener(silent).next_message();
+    SmtpServer::builder().start_on(silent).next_message();
     assert!(recipients.try_recv().is_err(), "it was tried a fourth time");
 }

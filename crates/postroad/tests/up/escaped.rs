@@ -1,6 +1,8 @@
 //! Direction overrides and line separators in an address are escaped in the log.
 
-use crate::world::{MockSmtpServer, TestEnv};
+use test_support::smtp_server::SmtpServer;
+
+use crate::world::TestEnv;
 
 const ADDRESS: &str = "a\u{202e}b\u{2028}c@example.com";
 const ESCAPED_ADDRESS: &str = r"a\u202eb\u2028c@example.com";
@@ -26,8 +28,8 @@ fn send_from_test_address(env: &TestEnv) {
 #[test]
 fn text_and_json_logs_escape_an_address() {
     for format in ["text", "json"] {
-        let sink = MockSmtpServer::start();
-        let mut env = TestEnv::new(sink.port);
+        let sink = SmtpServer::start();
+        let mut env = TestEnv::new(sink.port());
         env.env.push(("POSTROAD_LOG", "info".into()));
         let up = env.start(&["--log-format", format]).unwrap();
         send_from_test_address(&env);

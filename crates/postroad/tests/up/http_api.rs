@@ -1,18 +1,17 @@
 //! The HTTP API of `postroad up`, with a real queue and history and two tenants.
 
-use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use harness::child::Process;
 use harness::http::Request;
-use harness::wait::{hang_timeout, wait_until};
+use harness::wait::wait_until;
 use rpc::{Role, pki};
 use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
 use serde_json::{Value, json};
+use test_support::smtp_server::{ServerAction, SmtpServer};
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// Sends one request and returns the status and the body, as a string if it is not JSON. `headers`
 /// are whole lines.
@@ -126,36 +125,16 @@ fn statuses(response: &Value) -> Vec<&str> {
     statuses.map(Option::unwrap).collect()
 }
 
-/// Serves one SMTP session. Sends on `arrived` at the final dot, and replies to it only when
-/// `release` receives.
-fn serve_slowly(listener: &TcpListener, arrived: &mpsc::Sender<()>, release: &mpsc::Receiver<()>) {
-    let (mut socket, _) = listener.accept().unwrap();
-    let lines = BufReader::new(socket.try_clone().unwrap()).lines();
-    socket.write_all(b"220 slow.example\r\n").unwrap();
-    let mut is_in_content = false;
-    for line in lines.map_while(Result::ok) {
-        let reply = match line.as_str() {
-            "." => {
-                arrived.send(()).unwrap();
-                let _ = release.recv();
-                "250 taken\r\n"
-            }
-            _ if is_in_content => continue,
-            "DATA" => "354 go on\r\n",
-            _ => "250 ok\r\n",
-        };
-        is_in_content = line == "DATA";
-        let _ = socket.write_all(reply.as_bytes());
-    }
-}
-
 #[test]
 fn messages_and_suppressions_are_managed_within_a_tenant() {
-    let sink = MockSmtpServer::start();
-    let slow = TcpListener::bind("127.0.0.1:0").unwrap();
-    let relay = ApiRelay::new(sink.port, slow.local_addr().unwrap().port());
-    let ((arrived, has_arrived), (release, released)) = (mpsc::channel(), mpsc::channel());
-    std::thread::spawn(move || serve_slowly(&slow, &arrived, &released));
+    let sink = SmtpServer::start();
+    let slow = SmtpServer::builder()
+        .script(|step| match step.name {
+            "DOT" => ServerAction::Wait,
+            _ => ServerAction::Normal,
+        })
+        .start();
+    let relay = ApiRelay::new(sink.port(), slow.port());
     let up = relay.start();
 
     let order = json!({"to": "a@example.com", "tags": ["order"], "metadata": {"user": "7"}});
@@ -182,12 +161,12 @@ fn messages_and_suppressions_are_managed_within_a_tenant() {
 
     // Past its final dot, a message cannot be stopped, and the response must not say otherwise.
     let split = relay.queue("split", json!({"to": ["c@example.com", "d@slow.example"]}));
-    has_arrived.recv_timeout(hang_timeout()).unwrap();
+    wait_until(|| slow.step_count("DOT") > 0);
     sink.next_message();
     relay.wait_for_statuses(&split, &["delivered", "sending"]);
     let (_, body) = relay.call("shop", &format!("DELETE {split}"), "", "");
     assert_eq!(statuses(&body), ["delivered", "sending"], "{body}");
-    release.send(()).unwrap();
+    slow.proceed();
     relay.wait_for_statuses(&split, &["delivered", "delivered"]);
 
     check_suppressions(&relay);
@@ -244,8 +223,8 @@ fn a_sender_is_told_that_it_cannot_see_or_cancel_the_part_of_another_tenant() {
     // The server never greets, so mail to it stays in the queue.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
-    let sink = MockSmtpServer::start();
-    let relay = ApiRelay::new(sink.port, port);
+    let sink = SmtpServer::start();
+    let relay = ApiRelay::new(sink.port(), port);
     let inbound = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
          metadata: {{name: in, namespace: blog}}\nspec: {{domain: in.blog.example, inbound: \
@@ -309,8 +288,8 @@ fn a_sender_is_told_that_it_cannot_see_or_cancel_the_part_of_another_tenant() {
 
 #[test]
 fn the_queue_ties_a_key_to_a_batch_whose_first_message_fails() {
-    let sink = MockSmtpServer::start();
-    let relay = ApiRelay::new(sink.port, sink.port);
+    let sink = SmtpServer::start();
+    let relay = ApiRelay::new(sink.port(), sink.port());
     let _up = relay.start();
     let send = |recipients: &[&str]| {
         let message = |to: &&str| json!({"from": "app@shop.example", "to": to, "text": "Hello"});

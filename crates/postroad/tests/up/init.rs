@@ -9,9 +9,10 @@ use std::process::{Child, Command, Output, Stdio};
 use harness::child::Process;
 use harness::needs::has_programs;
 use harness::wait::hang_timeout;
+use test_support::smtp_server::SmtpServer;
 
 use crate::private_ca::write_loopback_certificate;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 #[track_caller]
 fn expect_success_stdout(output: Output) -> String {
@@ -28,14 +29,14 @@ fn find_printed_password(settings: &str) -> &str {
 
 /// Starts a second relay as the smart host provider. It forwards mail to other domains only after a
 /// login. Its directory holds `ca.crt` and the `find_printed_password` file of `shop@default`.
-fn start_smart_host(sink: &MockSmtpServer) -> (TestEnv, Process) {
-    let provider = TestEnv::new(sink.port);
+fn start_smart_host(sink: &SmtpServer) -> (TestEnv, Process) {
+    let provider = TestEnv::new(sink.port());
     let resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
          spec: {{domain: shop.example, outbound: {{dkim: {{mode: Off}}}}}}\n---\n\
          apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\n\
          spec: {{egress: {{smartHost: {{host: 127.0.0.1, port: {}}}}}}}\n",
-        sink.port
+        sink.port()
     );
     provider.write_resource_file("shop", &resources);
     let mut add =
@@ -63,10 +64,10 @@ fn start_smart_host(sink: &MockSmtpServer) -> (TestEnv, Process) {
 
 #[test]
 fn env_vars_configure_an_authenticated_smart_host() {
-    let sink = MockSmtpServer::start();
+    let sink = SmtpServer::start();
     let (provider, _provider) = start_smart_host(&sink);
     let secret = fs::read_to_string(provider.dir.path().join("password")).unwrap();
-    let mut relay = TestEnv::new(sink.port);
+    let mut relay = TestEnv::new(sink.port());
     relay.env = vec![
         (
             "POSTROAD_SMART_HOST",
@@ -108,17 +109,17 @@ fn env_vars_configure_an_authenticated_smart_host() {
     };
     assert!(!send("test@other.example").status.success());
     expect_success_stdout(send("test@shop.example"));
-    let arrived = String::from_utf8(sink.next_message()).unwrap();
+    let arrived = sink.next_message().text();
     assert!(arrived.contains("provider.example"), "{arrived}");
     assert!(!relay.read_log().contains(&secret));
 }
 
 #[test]
 fn init_configures_dkim_and_an_authenticated_smart_host() {
-    let sink = MockSmtpServer::start();
+    let sink = SmtpServer::start();
     let (provider, _provider) = start_smart_host(&sink);
     let path = |name: &str| provider.dir.path().join(name).display().to_string();
-    let relay = TestEnv::new(sink.port);
+    let relay = TestEnv::new(sink.port());
     let init = || {
         let mut command = relay.postroad_command(&["init", "--domain", "shop.example"]);
         command.args(["--smart-host", &provider.smtp_address().to_string()]);
@@ -140,7 +141,7 @@ fn init_configures_dkim_and_an_authenticated_smart_host() {
     send.args(["--server", &relay.smtp_address().to_string()]);
     send.env("POSTROAD_PASSWORD", find_printed_password(&printed));
     expect_success_stdout(send.output().unwrap());
-    let arrived = String::from_utf8(sink.next_message()).unwrap();
+    let arrived = sink.next_message().text();
     for part in ["DKIM-Signature:", "s=postroad;", "provider.example"] {
         assert!(arrived.contains(part), "{part} is missing from {arrived}");
     }

@@ -1,14 +1,15 @@
 //! Tests a mail loop in which a tenant's smart host is the relay itself.
 
 use harness::wait::wait_for_text;
+use test_support::smtp_server::SmtpServer;
 
 use crate::queue_list_json;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 #[test]
 fn looped_mail_does_not_gain_relay_rights() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     let domain = |tenant: &str, smart_host: String| {
         format!(
             "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d, namespace: {tenant}}}\n\
@@ -16,7 +17,7 @@ fn looped_mail_does_not_gain_relay_rights() {
         )
     };
     let back = format!("port: {}", env.smtp_address().port());
-    let tenants = domain("a", format!("port: {}", sink.port)) + &domain("b", back);
+    let tenants = domain("a", format!("port: {}", sink.port())) + &domain("b", back);
     env.write_resource_file("tenants", &tenants);
     let _up = env.start(&[]).unwrap();
     let server = env.smtp_address().to_string();
@@ -26,7 +27,7 @@ fn looped_mail_does_not_gain_relay_rights() {
         assert!(sent.status.success(), "{sent:?}");
     }
     // A regular client at the same IP address can still relay.
-    assert!(String::from_utf8_lossy(&sink.next_message()).contains("x@a.example"));
+    assert!(sink.next_message().text().contains("x@a.example"));
     let list = || queue_list_json(&env, &[]).to_string();
     wait_for_text(list, |list| list.contains("mail loops back to this relay"));
     let accepted = "postroad_accepted_messages_total{outcome=\"queued\"} 2\n";

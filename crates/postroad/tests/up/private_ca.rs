@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use harness::wait::{wait_for_text, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use test_support::smtp_server::SmtpServer;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// Writes a certificate for 127.0.0.1 into `dir` and returns its CA's certificate.
 pub fn write_loopback_certificate(dir: &Path) -> String {
@@ -50,11 +51,11 @@ fn try_send_message(env: &TestEnv, to: &str) -> (bool, String) {
 /// second relay, which accepts only the recipient `ann` at two of its domains.
 #[test]
 fn private_ca_target_works_once_its_secret_exists() {
-    let sink = MockSmtpServer::start();
-    let target = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let target = TestEnv::new(sink.port());
     let listed = format!(
         "targets: [{{host: 127.0.0.1, port: {}}}], recipients: {{mode: List, list: [ann]}}",
-        sink.port
+        sink.port()
     );
     write_inbound_domain(&target, "shop", "shop.example", &listed);
     write_inbound_domain(&target, "other", "other.example", &listed);
@@ -90,7 +91,7 @@ fn private_ca_target_works_once_its_secret_exists() {
     let secret = env.resource_dir().join("secrets/company");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("ca.crt"), ca).unwrap();
-    let arrived = String::from_utf8(sink.next_message()).unwrap();
+    let arrived = sink.next_message().text();
     assert!(arrived.contains("Subject: private"), "{arrived}");
 
     // Retry, because the edge accepts the recipient if the target is slow to answer the recipient

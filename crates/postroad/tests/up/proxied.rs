@@ -4,8 +4,9 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 
 use harness::smtp::SmtpSession;
+use test_support::smtp_server::SmtpServer;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 /// A `RelayDomain` whose permitted network contains the test's own address, as is often true of a
 /// load balancer's address.
@@ -50,8 +51,8 @@ fn assert_only_permitted_clients_relay(server: SocketAddr) {
 
 #[test]
 fn relay_permission_uses_client_address_behind_proxy() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     env.write_resource_file("shop", DOMAIN);
     let up = env
         .start(&["--proxy-trusted-networks", "127.0.0.1/32"])

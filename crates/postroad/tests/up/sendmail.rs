@@ -10,10 +10,11 @@ use std::time::{Duration, SystemTime};
 
 use harness::needs::has_programs;
 use harness::wait::{wait_for_text, wait_until};
+use test_support::smtp_server::SmtpServer;
 
 use crate::reports::RECIPIENT_REJECTING_CONFIG;
 use crate::reports::hop::MockNextHop;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const EMPTY: &str = "Mail queue is empty\n";
@@ -21,14 +22,14 @@ const EMPTY: &str = "Mail queue is empty\n";
 /// A relay for example.com, whose next hop is `hop`.
 struct Machine {
     env: TestEnv,
-    hop: MockSmtpServer,
+    hop: SmtpServer,
     spool: PathBuf,
 }
 
 impl Machine {
     fn new() -> Machine {
-        let hop = MockSmtpServer::start();
-        let mut env = TestEnv::new(hop.port);
+        let hop = SmtpServer::start();
+        let mut env = TestEnv::new(hop.port());
         let spool = env.dir.path().join("spool");
         env.env.push(("POSTROAD_SPOOL", spool.clone().into()));
         fs::create_dir_all(spool.join("incoming")).unwrap();
@@ -50,7 +51,7 @@ impl Machine {
     recipients: {{mode: List, list: [{recipients}]}}
   outbound: {{networks: [{network}], dkim: {{mode: Off}}}}
   {aliases}\n",
-            self.hop.port
+            self.hop.port()
         );
         self.env.write_resource_file("domain", &yaml);
     }
@@ -97,7 +98,7 @@ impl Machine {
     }
 
     fn next_message(&self) -> String {
-        String::from_utf8(self.hop.next_message()).unwrap()
+        self.hop.next_message().text()
     }
 
     /// Makes all files in the spool directory this old.
@@ -330,7 +331,7 @@ fn the_name_of_the_relay_is_local_unless_it_is_declared() {
     let declared = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: own}}\n\
          spec: {{domain: relay.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}\n",
-        machine.hop.port
+        machine.hop.port()
     );
     machine.env.write_resource_file("own", &declared);
     let _relay = machine.env.start(&[]).unwrap();
@@ -451,7 +452,7 @@ fn a_claimed_sender_puts_nothing_into_its_tenants_history() {
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain
 metadata: {{name: red, namespace: red}}
 spec: {{domain: red.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}\n",
-        machine.hop.port
+        machine.hop.port()
     );
     machine.env.write_resource_file("red", &yaml);
     machine.succeed("sendmail -f ann@red.example zed@far.example", "");

@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::world::{MockSmtpServer, TestEnv};
+use test_support::smtp_server::SmtpServer;
+
+use crate::world::TestEnv;
 
 /// Sends a message forged from a domain with the DMARC policy `reject`, and returns the client's
 /// output.
@@ -29,8 +31,8 @@ fn send_forged_message(env: &TestEnv, to: &str) -> String {
 
 #[test]
 fn forged_mail_is_annotated_by_default_and_rejected_if_enforced() {
-    let sink = MockSmtpServer::start();
-    let env = TestEnv::new(sink.port);
+    let sink = SmtpServer::start();
+    let env = TestEnv::new(sink.port());
     env.write_resource_file(
         "more",
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: bank}\n\
@@ -44,7 +46,7 @@ fn forged_mail_is_annotated_by_default_and_rejected_if_enforced() {
     assert!(output.contains(refusal), "{output}");
     let output = send_forged_message(&env, "b@example.com");
     assert!(output.contains("250 2.0.0"), "{output}");
-    let arrived = String::from_utf8(sink.next_message()).unwrap();
+    let arrived = sink.next_message().text();
     for text in ["Authentication-Results: id.example;", "dmarc=fail"] {
         assert!(arrived.contains(text), "{arrived}");
     }

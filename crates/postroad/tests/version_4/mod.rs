@@ -6,9 +6,10 @@ use std::process::Command;
 
 use harness::needs::has_programs;
 use harness::wait::wait_until;
+use test_support::smtp_server::SmtpServer;
 
 use crate::releases::verified_message_id;
-use crate::world::{MockSmtpServer, TestEnv};
+use crate::world::TestEnv;
 
 const DATA_DIR_ARCHIVE_PATH: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -25,12 +26,12 @@ fn envelope_id_from_dsn(report: &[u8]) -> String {
     id.expect("the report quotes ENVID").to_owned()
 }
 
-fn assert_all_arrive(sink: &MockSmtpServer, id: fn(&[u8]) -> String) {
+fn assert_all_arrive(sink: &SmtpServer, id: fn(&[u8]) -> String) {
     let sent: BTreeSet<String> = (0..ARCHIVED_MESSAGE_COUNT)
         .map(|n| format!("m{n}"))
         .collect();
     let arrived: BTreeSet<String> = (0..ARCHIVED_MESSAGE_COUNT)
-        .map(|_| id(&sink.next_message()))
+        .map(|_| id(&sink.next_message().body))
         .collect();
     assert_eq!(arrived, sent);
 }
@@ -41,14 +42,14 @@ fn version_4_data_opens_without_loss() {
         return;
     }
     let (ours, theirs, sender) = (
-        MockSmtpServer::start(),
-        MockSmtpServer::start(),
-        MockSmtpServer::start(),
+        SmtpServer::start(),
+        SmtpServer::start(),
+        SmtpServer::start(),
     );
-    let env = TestEnv::new(ours.port);
+    let env = TestEnv::new(ours.port());
     for (name, namespace, port) in [
-        ("theirs", "team-b", theirs.port),
-        ("shop", "default", sender.port),
+        ("theirs", "team-b", theirs.port()),
+        ("shop", "default", sender.port()),
     ] {
         let domain = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\n\

@@ -1,91 +1,15 @@
-//! The relay and the next hop that most of these tests start with.
+//! The relay that most of these tests start with.
 
-use std::io::{BufRead, BufReader, Seek, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{Seek, Write};
+use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
-use std::sync::{LazyLock, mpsc};
-use std::time::Duration;
+use std::sync::LazyLock;
 
 use harness::child::run;
 use harness::name_server::{self, NXDOMAIN, SERVFAIL};
 use harness::relay::Relay;
 use harness::smtp::SmtpSession;
-use harness::wait::hang_timeout;
-
-/// A mock SMTP server that accepts all mail and records each message's content, with dot-stuffing
-/// removed.
-pub struct MockSmtpServer {
-    pub port: u16,
-    messages: mpsc::Receiver<Vec<u8>>,
-}
-
-impl MockSmtpServer {
-    pub fn start() -> MockSmtpServer {
-        MockSmtpServer::with_listener(TcpListener::bind("127.0.0.1:0").unwrap())
-    }
-
-    pub fn with_listener(listener: TcpListener) -> MockSmtpServer {
-        let port = listener.local_addr().unwrap().port();
-        let (sender, messages) = mpsc::channel();
-        std::thread::spawn(move || {
-            for socket in listener.incoming().flatten() {
-                let sender = sender.clone();
-                // Serve each connection on its own thread, so that a disconnect does not stop the
-                // server.
-                std::thread::spawn(move || serve_session(socket, &sender));
-            }
-        });
-        MockSmtpServer { port, messages }
-    }
-
-    pub fn next_message(&self) -> Vec<u8> {
-        self.messages
-            .recv_timeout(hang_timeout())
-            .expect("a message arrives")
-    }
-
-    pub fn is_silent_for(&self, time: Duration) -> bool {
-        self.messages.recv_timeout(time).is_err()
-    }
-}
-
-fn serve_session(socket: TcpStream, sender: &mpsc::Sender<Vec<u8>>) -> Option<()> {
-    let mut out = socket.try_clone().ok()?;
-    let mut lines = BufReader::new(socket);
-    let mut write_reply = |text: &str| out.write_all(text.as_bytes()).ok();
-    write_reply("220 sink.example\r\n")?;
-    loop {
-        match read_raw_line(&mut lines)?.to_ascii_uppercase().get(..4)? {
-            b"DATA" => {
-                write_reply("354 go on\r\n")?;
-                let mut content = Vec::new();
-                loop {
-                    let line = read_raw_line(&mut lines)?;
-                    match line.strip_prefix(b".") {
-                        Some(b"\r\n") => break,
-                        Some(rest) => content.extend_from_slice(rest),
-                        None => content.extend_from_slice(&line),
-                    }
-                }
-                sender.send(content).ok()?;
-                write_reply("250 taken\r\n")?;
-            }
-            b"EHLO" => write_reply("250-sink.example\r\n250-8BITMIME\r\n250 PIPELINING\r\n")?,
-            b"QUIT" => {
-                write_reply("221 bye\r\n")?;
-                return None;
-            }
-            _ => write_reply("250 ok\r\n")?,
-        }
-    }
-}
-
-fn read_raw_line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
-    let mut line = Vec::new();
-    lines.read_until(b'\n', &mut line).ok()?;
-    (!line.is_empty()).then_some(line)
-}
 
 /// A relay for example.com, with the settings that these tests share.
 pub struct TestEnv(Relay);

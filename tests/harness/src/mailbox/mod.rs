@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! names.rs    the name server: MX and A records for any number of domains
-//! session.rs  one SMTP connection
+//! session.rs  the replies to SMTP commands
 //! record.rs   a provider's recorded activity, and derived statistics
 //! ```
 
@@ -277,7 +277,7 @@ fn serve_dns_and_smtp(
         tokio::spawn(names::serve(socket, zones));
         for (listener, provider) in listeners {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            tokio::spawn(session::accept_connections(listener, provider));
+            tokio::spawn(session::serve(listener, provider));
         }
         for (host, provider) in bound {
             tokio::spawn(async move {
@@ -285,7 +285,7 @@ fn serve_dns_and_smtp(
                 let listener = host
                     .listen(LISTEN_BACKLOG)
                     .expect("a bound socket can listen");
-                session::accept_connections(listener, provider).await;
+                session::serve(listener, provider).await;
             });
         }
         let _ = stopped.await;

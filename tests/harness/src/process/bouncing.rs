@@ -1,8 +1,7 @@
 //! A cluster that holds a sender domain after too many bounces, and whose next hop knows nobody.
 
 use anyhow::Result;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use test_support::smtp_server::{ServerAction, SmtpServer, reply_with};
 
 use super::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
 
@@ -13,13 +12,11 @@ pub const MIN_RECIPIENTS: u64 = 20;
 
 /// Starts the cluster with `queues` queue nodes, one edge and one delivery node.
 pub async fn start_cluster(queues: u32) -> Result<Cluster> {
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let port = listener.local_addr()?.port();
-    tokio::spawn(async move {
-        while let Ok((socket, _)) = listener.accept().await {
-            tokio::spawn(reject_recipients(socket));
-        }
+    let next_hop = SmtpServer::builder().script(|step| match step.name {
+        "RCPT" => reply_with("550 5.1.1 no such user"),
+        _ => ServerAction::Normal,
     });
+    let port = next_hop.start().detach();
     let mut spec = ClusterSpec::with_default_nodes(&[]);
     (spec.queues, spec.edges, spec.deliveries, spec.shards) = (queues, 1, 1, 2);
     let mut cluster = Cluster::new_unstarted(spec)?;
@@ -60,19 +57,4 @@ pub async fn send(cluster: &Cluster, first_id: u64, count: u64) -> Result<()> {
     };
     let mut sending = LoadGenerator::start(&cluster.edges, load);
     sending.wait_until_done().await
-}
-
-async fn reject_recipients(socket: TcpStream) -> std::io::Result<()> {
-    let (input, mut output) = socket.into_split();
-    let mut lines = BufReader::new(input).lines();
-    output.write_all(b"220 next.test\r\n").await?;
-    while let Some(line) = lines.next_line().await? {
-        let reply = match line.get(..4) {
-            Some("RCPT") => "550 5.1.1 no such user\r\n",
-            Some("QUIT") => return output.write_all(b"221 bye\r\n").await,
-            _ => "250 ok\r\n",
-        };
-        output.write_all(reply.as_bytes()).await?;
-    }
-    Ok(())
 }

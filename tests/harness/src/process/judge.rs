@@ -18,9 +18,6 @@ fn duplicate_risk_window() -> Duration {
     Duration::from_secs(pick_by_test_size(30, 10))
 }
 
-/// How long after a process is killed its buffered socket data may still be read.
-const SOCKET_DATA_AFTER_KILL_WINDOW: Duration = Duration::from_secs(2);
-
 /// Records that a delivery node was killed.
 #[derive(Clone, Debug)]
 pub struct KilledNode {
@@ -190,7 +187,7 @@ fn tally_message(
         for copy in same.iter().take(same.len() - 1) {
             let excuse = killed.iter().any(|k| {
                 k.hostname == copy.ehlo_name
-                    && copy.at <= k.at + SOCKET_DATA_AFTER_KILL_WINDOW
+                    && copy.data_at <= k.at
                     && k.at.saturating_duration_since(copy.at) < duplicate_risk_window()
             });
             if excuse {

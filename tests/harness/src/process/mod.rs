@@ -2,7 +2,6 @@
 //! compares what was sent with what arrived.
 //!
 //! ```text
-//! net.rs        free ports
 //! cluster.rs    queue, edge and delivery nodes on loopback, with directories and certificates
 //! client.rs     sends messages with unique ids, retries until 250, and records every attempt
 //! api.rs        a kept connection to the HTTP API
@@ -25,7 +24,6 @@ pub mod cluster;
 pub mod damage;
 pub mod disk;
 pub mod judge;
-pub mod net;
 
 pub mod partition;
 pub mod records;

@@ -1,4 +1,4 @@
-//! A fake next hop: an SMTP server that records what it accepts.
+//! A next hop that keeps a summary of each message of a [`LoadGenerator`](super::LoadGenerator).
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use message::Digest;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinHandle;
+use parking_lot::Mutex;
+use test_support::smtp_server::{Message, ServerAction, SmtpServer, Step, reply_with};
+use tokio::net::TcpListener;
 
 /// Bytes stored per message: the header and a little more.
 const PREFIX_BYTES_MAX: usize = 2048;
@@ -22,6 +21,8 @@ const PREFIX_BYTES_MAX: usize = 2048;
 pub struct ReceivedMessage {
     /// Time just before the 250 reply.
     pub at: Instant,
+    /// Time just before the 354 reply. The sender was alive after it.
+    pub data_at: Instant,
     /// The client's EHLO name.
     pub ehlo_name: String,
     /// The `RCPT` command lines.
@@ -66,25 +67,12 @@ struct NextHopActivity {
     stalled: usize,
 }
 
-struct NextHopState {
-    log: Mutex<NextHopActivity>,
-    verdict_fn: VerdictFn,
-    pause: Duration,
-    stalled_ehlo_name: Option<String>,
-}
-
-impl NextHopState {
-    fn lock(&self) -> MutexGuard<'_, NextHopActivity> {
-        self.log.lock()
-    }
-}
-
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// A recording SMTP server, stopped on drop.
 pub struct FakeNextHop {
-    shared: Arc<NextHopState>,
-    task: JoinHandle<()>,
+    activity: Arc<Mutex<NextHopActivity>>,
+    _server: SmtpServer,
     /// The listen port.
     pub port: u16,
 }
@@ -141,171 +129,113 @@ impl FakeNextHop {
         pause: Duration,
         stall: Option<String>,
     ) -> Result<FakeNextHop> {
-        let listener = if address.is_loopback() {
-            super::net::listen_on_free_port().await?
-        } else {
-            TcpListener::bind((address, 0)).await?
-        };
-        let port = listener.local_addr()?.port();
-        let shared = Arc::new(NextHopState {
-            log: Mutex::default(),
-            verdict_fn: judge,
-            pause,
-            stalled_ehlo_name: stall,
-        });
-        let of = shared.clone();
-        let task = tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let shared = of.clone();
-                // Ignore connection errors: the client got no 250, so it will retry the message.
-                tokio::spawn(async move { serve_connection(stream, &shared).await.ok() });
+        let activity = Arc::<Mutex<NextHopActivity>>::default();
+        let (log, mut data_times) = (activity.clone(), HashMap::new());
+        let script = move |step: &Step| match step.name {
+            "DATA" if stall.as_ref() == Some(&step.message.ehlo_name) => {
+                log.lock().stalled += 1;
+                ServerAction::Hang
             }
-        });
-        Ok(FakeNextHop { shared, task, port })
+            "DATA" => {
+                data_times.insert(step.message.connection, Instant::now());
+                ServerAction::Normal
+            }
+            "DOT" => {
+                let data_at = data_times.remove(&step.message.connection);
+                record_message(
+                    &log,
+                    &judge,
+                    step.message,
+                    data_at.expect("DATA came first"),
+                )
+            }
+            _ => ServerAction::Normal,
+        };
+        let server = SmtpServer::builder()
+            .extensions(&["PIPELINING", "8BITMIME", "SMTPUTF8", "SIZE 104857600"])
+            .discard_messages()
+            .dot_delay(pause)
+            .script(script)
+            .spawn(TcpListener::bind((address, 0)).await?);
+        Ok(FakeNextHop {
+            activity,
+            port: server.port(),
+            _server: server,
+        })
     }
 
     /// Returns the accepted messages, including duplicates, by the message ID in their `X-Id`
     /// header field.
     pub fn received_by_message_id(&self) -> HashMap<u64, Vec<ReceivedMessage>> {
-        self.shared.lock().copies.clone()
+        self.activity.lock().copies.clone()
     }
 
     /// Returns when message `id` was first accepted.
     pub fn first_accepted_at(&self, id: u64) -> Option<Instant> {
-        let log = self.shared.lock();
+        let log = self.activity.lock();
         log.copies.get(&id).and_then(|c| c.first()).map(|c| c.at)
     }
 
     /// Returns the times at which a message was deferred.
     pub fn deferral_times(&self, id: u64) -> Vec<Instant> {
-        let log = self.shared.lock();
+        let log = self.activity.lock();
         log.deferred.get(&id).cloned().unwrap_or_default()
     }
 
     /// Returns the number of distinct messages accepted.
     pub fn distinct_message_count(&self) -> usize {
-        self.shared.lock().copies.len()
+        self.activity.lock().copies.len()
     }
 
     /// Returns the number of transactions stalled at DATA.
     pub fn stalled_transaction_count(&self) -> usize {
-        self.shared.lock().stalled
+        self.activity.lock().stalled
     }
 
     /// Returns the received messages without an `X-Id` field, which no test client sent.
     pub fn messages_without_id(&self) -> Vec<String> {
-        self.shared.lock().unidentified.clone()
+        self.activity.lock().unidentified.clone()
     }
 }
 
-impl Drop for FakeNextHop {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn serve_connection(stream: TcpStream, shared: &NextHopState) -> Result<()> {
-    stream.set_nodelay(true)?;
-    let (read, mut write) = stream.into_split();
-    let mut read = BufReader::with_capacity(64 << 10, read);
-    write.write_all(b"220 sink.test ESMTP\r\n").await?;
-    let (mut ehlo_name, mut to, mut line) = (String::new(), Vec::new(), Vec::new());
-    loop {
-        line.clear();
-        if read.read_until(b'\n', &mut line).await? == 0 {
-            return Ok(());
-        }
-        let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-        let verb = text.get(..4).unwrap_or_default().to_ascii_uppercase();
-        let reply = match verb.as_str() {
-            "EHLO" => {
-                ehlo_name = text.get(5..).unwrap_or_default().to_owned();
-                "250-sink.test\r\n250-PIPELINING\r\n250-8BITMIME\r\n250-SMTPUTF8\r\n250 SIZE 104857600\r\n"
-            }
-            "MAIL" | "RSET" => {
-                to.clear();
-                "250 2.1.0 ok\r\n"
-            }
-            "RCPT" => {
-                to.push(text);
-                "250 2.1.5 ok\r\n"
-            }
-            "DATA" if shared.stalled_ehlo_name.as_ref() == Some(&ehlo_name) => {
-                shared.lock().stalled += 1;
-                // Wait until the client disconnects.
-                while read.read_until(b'\n', &mut line).await? > 0 {}
-                return Ok(());
-            }
-            "DATA" => {
-                write.write_all(b"354 go on\r\n").await?;
-                let bytes = read_content(&mut read).await?;
-                record_message(shared, &ehlo_name, std::mem::take(&mut to), bytes).await
-            }
-            "QUIT" => {
-                write.write_all(b"221 2.0.0 bye\r\n").await?;
-                return Ok(());
-            }
-            _ => "500 5.5.1 what\r\n",
-        };
-        write.write_all(reply.as_bytes()).await?;
-    }
-}
-
-async fn read_content(read: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result<Vec<u8>> {
-    let mut all = Vec::new();
-    loop {
-        let begin = all.len();
-        anyhow::ensure!(
-            read.read_until(b'\n', &mut all).await? > 0,
-            "it ends in the middle of a message"
-        );
-        if all.get(begin) == Some(&b'.') {
-            if all.get(begin..) == Some(b".\r\n") {
-                all.truncate(begin);
-                return Ok(all);
-            }
-            all.remove(begin);
-        }
-    }
-}
-
-async fn record_message(
-    shared: &NextHopState,
-    ehlo_name: &str,
-    to: Vec<String>,
-    bytes: Vec<u8>,
-) -> &'static str {
-    let Some(id) = parse_message_id(&bytes) else {
-        let text = String::from_utf8_lossy(bytes.get(..2000).unwrap_or(&bytes)).into_owned();
-        shared.lock().unidentified.push(text);
-        return "250 2.0.0 strange\r\n";
+fn record_message(
+    log: &Mutex<NextHopActivity>,
+    judge: &VerdictFn,
+    message: &Message,
+    data_at: Instant,
+) -> ServerAction {
+    let bytes = &message.body[..];
+    let Some(id) = parse_message_id(bytes) else {
+        let text = String::from_utf8_lossy(bytes.get(..2000).unwrap_or(bytes)).into_owned();
+        log.lock().unidentified.push(text);
+        return ServerAction::Normal;
     };
     let results = if bytes.starts_with(b"Authentication-Results: ") {
-        first_field_len(&bytes)
+        first_field_len(bytes)
     } else {
         0
     };
     let trace = results..results + first_field_len(&bytes[results..]);
     let rest = bytes.get(trace.end..).unwrap_or_default();
     let rest = (rest.len(), Digest::compute(rest));
-    let verdict = (shared.verdict_fn)(id);
-    tokio::time::sleep(shared.pause).await;
-    let mut log = shared.lock();
+    let verdict = judge(id);
+    let mut log = log.lock();
     let at = Instant::now();
     if verdict == FinalDotVerdict::Defer {
         log.deferred.entry(id).or_default().push(at);
-        return "451 4.7.1 come again\r\n";
+        return reply_with("451 4.7.1 come again");
     }
     let copy = ReceivedMessage {
         at,
-        ehlo_name: ehlo_name.to_owned(),
-        to,
+        data_at,
+        ehlo_name: message.ehlo_name.clone(),
+        to: message.rcpt.clone(),
         prefix: bytes[..bytes.len().min(PREFIX_BYTES_MAX)].to_vec(),
         received_field: trace,
         rest_len_and_digest: rest,
     };
     log.copies.entry(id).or_default().push(copy);
-    "250 2.0.0 taken\r\n"
+    ServerAction::Normal
 }
 
 /// Returns the byte length of the first header field, including continuation lines.

@@ -6,7 +6,7 @@ mod session;
 mod tokens;
 
 use std::collections::HashMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -14,10 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use parking_lot::{Mutex, MutexGuard};
-use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
-
-use session::{Session, SessionAction};
+use test_support::smtp_server::{SmtpServer, self_signed_tls};
 
 use crate::wait::hang_timeout;
 
@@ -86,29 +84,29 @@ impl FakeOAuthProvider {
         tokens: &str,
         rules: ProviderRules,
     ) -> Result<(FakeOAuthProvider, Receiver<AcceptedMessage>)> {
-        let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let made = rcgen::generate_simple_self_signed(names)?;
-        let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())
-            .map_err(|error| anyhow::anyhow!("{error}"))?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let tls = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key)?;
+        let (certificate, tls) = self_signed_tls(&["localhost", "127.0.0.1"]);
 
         let (accepted, messages) = channel();
         let shared = Arc::new(ProviderSharedState {
             rules: Mutex::new(rules),
             issued: Mutex::default(),
             accepted,
-            tls: Arc::new(tls),
+            tls: tls.clone(),
         });
+        let state = shared.clone();
+        let server = SmtpServer::builder()
+            .extensions(&session::EXTENSIONS)
+            .tls(tls)
+            .discard_messages()
+            .script(move |step| session::decide(step, &state))
+            .start_on(listen(smtp)?);
         let provider = FakeOAuthProvider {
-            certificate: made.cert.pem(),
-            smtp: spawn_listener(smtp, &shared, serve_smtp)?,
-            tokens: spawn_listener(tokens, &shared, serve_token_request)?,
+            certificate,
+            smtp: server.address,
+            tokens: spawn_token_endpoint(tokens, &shared)?,
             shared,
         };
+        server.detach();
         Ok((provider, messages))
     }
 
@@ -155,15 +153,13 @@ impl ProviderSharedState {
     }
 }
 
-/// Listens on `address` and runs `serve` in a new thread for each connection. Returns the bound
-/// address.
-fn spawn_listener(
-    address: &str,
-    shared: &Arc<ProviderSharedState>,
-    serve: fn(TcpStream, &ProviderSharedState) -> io::Result<()>,
-) -> Result<SocketAddr> {
-    let listener =
-        TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+fn listen(address: &str) -> Result<TcpListener> {
+    TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))
+}
+
+/// Serves each token request in a new thread. Returns the bound address.
+fn spawn_token_endpoint(address: &str, shared: &Arc<ProviderSharedState>) -> Result<SocketAddr> {
+    let listener = listen(address)?;
     let bound = listener.local_addr()?;
     let shared = Arc::clone(shared);
     std::thread::spawn(move || {
@@ -173,7 +169,7 @@ fn spawn_listener(
                 // An error ends only this connection.
                 let _ = socket
                     .set_read_timeout(Some(hang_timeout()))
-                    .and_then(|()| serve(socket, &shared));
+                    .and_then(|()| serve_token_request(socket, &shared));
             });
         }
     });
@@ -186,44 +182,4 @@ fn serve_token_request(socket: TcpStream, shared: &ProviderSharedState) -> io::R
     stream.get_mut().write_all(answer.as_bytes())?;
     stream.get_mut().conn.send_close_notify();
     stream.get_mut().flush()
-}
-
-fn serve_smtp(mut socket: TcpStream, shared: &ProviderSharedState) -> io::Result<()> {
-    let mut session = Session::new();
-    socket.write_all(b"220 provider.example ESMTP ready\r\n")?;
-    if run_dialogue(&mut socket, &mut session, shared)? {
-        run_dialogue(&mut shared.accept_tls(socket)?, &mut session, shared)?;
-    }
-    Ok(())
-}
-
-/// Runs the SMTP dialogue. Returns `true` on STARTTLS and `false` when the session ends.
-fn run_dialogue(
-    stream: &mut (impl Read + Write),
-    session: &mut Session,
-    shared: &ProviderSharedState,
-) -> io::Result<bool> {
-    let mut stream = BufReader::new(stream);
-    let mut line = String::new();
-    while stream.read_line(&mut line)? > 0 {
-        let next = session.handle_line(line.trim_end_matches(['\r', '\n']), shared);
-        line.clear();
-        let (reply, goes_on) = match next {
-            SessionAction::ReadLine => continue,
-            SessionAction::Reply(reply) => (reply, None),
-            SessionAction::BeginTls => ("220 2.0.0 SMTP server ready".into(), Some(true)),
-            SessionAction::End => (
-                "221 2.0.0 Service closing transmission channel".into(),
-                Some(false),
-            ),
-        };
-        stream
-            .get_mut()
-            .write_all(format!("{reply}\r\n").as_bytes())?;
-        stream.get_mut().flush()?;
-        if let Some(tls) = goes_on {
-            return Ok(tls);
-        }
-    }
-    Ok(false)
 }

@@ -6,7 +6,6 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
@@ -42,20 +41,6 @@ impl ReceivedWebhookRequests {
             .filter(|event| event["kind"] != "test" && seen.insert(event["id"].to_string()))
             .collect()
     }
-}
-
-/// Generates a self-signed certificate for 127.0.0.1. Returns it as PEM, with a TLS server config
-/// that uses it.
-pub fn generate_tls_certificate() -> (String, Arc<ServerConfig>) {
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key.into());
-    (made.cert.pem(), Arc::new(config.unwrap()))
 }
 
 /// Starts a webhook receiver that runs until the process exits. `answer` returns the HTTP status

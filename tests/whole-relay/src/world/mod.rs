@@ -9,14 +9,13 @@ mod server;
 mod webhooks;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use free_port::{free_port, free_port_on};
 use parking_lot::Mutex;
-use rustls::ServerConfig;
-use rustls::pki_types::PrivateKeyDer;
+use test_support::smtp_server::{SmtpServer, self_signed_tls};
 
 use crate::config::Ports;
 use crate::dice::Recipe;
@@ -50,6 +49,7 @@ pub struct World {
     pub manners: Vec<(&'static str, Manner)>,
     pub seen: Arc<Mutex<Seen>>,
     _servers: Vec<Server>,
+    _hops: Vec<SmtpServer>,
     _dns: dns::NameServer,
 }
 
@@ -73,19 +73,19 @@ impl World {
             milter: free_port()?,
             webhooks: free_port()?,
         };
-        let (certificate, tls) = make_certificate()?;
+        let (certificate, tls) = self_signed_tls(&SMART_HOSTS);
         let seen = Arc::<Mutex<Seen>>::default();
-        let mut servers = vec![
+        let servers = vec![
             Server::start("127.0.0.1", ports.milter, &seen, milter::serve)?,
             Server::start("127.0.0.1", ports.webhooks, &seen, webhooks::serve)?,
         ];
-        let mut manners = Vec::new();
+        let (mut manners, mut hops) = (Vec::new(), Vec::new());
         for host in hosts {
             let manner = Manner::draw(recipe, host);
             manners.push((host, manner));
             let tls = SMART_HOSTS.contains(&host).then(|| Arc::clone(&tls));
-            let serve = move |socket, seen: &_| hop::serve(socket, host, manner, tls.clone(), seen);
-            servers.push(Server::start(host, ports.hops, &seen, serve)?);
+            let listener = TcpListener::bind((host, ports.hops))?;
+            hops.push(hop::start(listener, host, manner, tls, Arc::clone(&seen)));
         }
         let dns = dns::NameServer::start()?;
         Ok(World {
@@ -95,6 +95,7 @@ impl World {
             manners,
             seen,
             _servers: servers,
+            _hops: hops,
             _dns: dns,
         })
     }
@@ -102,16 +103,4 @@ impl World {
     pub fn arrival_count(&self) -> usize {
         self.seen.lock().arrivals.len()
     }
-}
-
-fn make_certificate() -> Result<(String, Arc<ServerConfig>)> {
-    let made = rcgen::generate_simple_self_signed(SMART_HOSTS.map(str::to_owned))?;
-    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())
-        .map_err(|error| anyhow!(error))?;
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let tls = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key)?;
-    Ok((made.cert.pem(), Arc::new(tls)))
 }
