@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use harness::child::run;
 use harness::needs::has_programs;
 
 use crate::world::TestEnv;
@@ -19,8 +20,9 @@ fn the_version_names_the_commit() {
     let text = run_for_stdout(&mut TestEnv::new(0).postroad_command(&["--version"]));
     let version = concat!("postroad ", env!("CARGO_PKG_VERSION"), " (");
     let commit = text.strip_prefix(version).unwrap().strip_suffix(")\n");
-    if commit == Some("unknown commit") {
-        return test_support::skip("needs a Git checkout");
+    let is_checkout = run(Command::new("git").args(["rev-parse", "HEAD"])).is_ok();
+    if !is_checkout {
+        return test_support::skip("needs git, and a checkout that this user may use");
     }
     // Check only that the hash names a commit, because HEAD may have moved since the build.
     let kind = run_for_stdout(Command::new("git").args(["cat-file", "-t", commit.unwrap()]));
