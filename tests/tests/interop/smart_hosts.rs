@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::Process;
@@ -12,7 +13,7 @@ use harness::needs::has_programs;
 use harness::net::free_address;
 use harness::postfix::{self, Postfix, has_postfix};
 use harness::relay::Relay;
-use harness::wait::poll_until;
+use harness::wait::{check_time_limit, poll_until};
 
 use super::next_hops::mailbox_config;
 use super::world::new_relay;
@@ -241,8 +242,10 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
             .relay
             .write_file("secrets/provider/password", "second\n")?;
         // With the new password in place, the message must be retried and delivered without manual
-        // action.
-        world.expect_delivered_count(SASL_MECHANISMS_AND_DOMAINS.len() + 1)
+        // action, before the ordinary retry after a minute.
+        let written = Instant::now();
+        world.expect_delivered_count(SASL_MECHANISMS_AND_DOMAINS.len() + 1)?;
+        check_time_limit("the retry", written.elapsed(), Duration::from_secs(30))
     });
 }
 

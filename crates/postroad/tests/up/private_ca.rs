@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use harness::wait::{wait_for_text, wait_until};
+use harness::wait::{check_time_limit, wait_for_text, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use test_support::smtp_server::SmtpServer;
 
@@ -91,7 +91,10 @@ fn private_ca_target_works_once_its_secret_exists() {
     let secret = env.resource_dir().join("secrets/company");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("ca.crt"), ca).unwrap();
+    let written = Instant::now();
     let arrived = sink.next_message().text();
+    // An ordinary retry would come after a minute.
+    check_time_limit("the retry", written.elapsed(), Duration::from_secs(30)).unwrap();
     assert!(arrived.contains("Subject: private"), "{arrived}");
 
     // Retry, because the edge accepts the recipient if the target is slow to answer the recipient
