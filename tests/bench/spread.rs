@@ -83,12 +83,15 @@ pub fn run(
         );
         let each: Vec<f64> = rates.iter().map(|rate| rate.per_second).collect();
         cells.push(json!({
-            "nodes": nodes, "per_second": per_second, "cpu_us": cpu_us, "ratio": per_second / base, "each": each,
+            "nodes": nodes, "per_second": per_second, "cpu_us": cpu_us,
+            "ratio": per_second / base, "each": each,
         }));
     }
     let all = json!({
-        "bench": "spread", "machine": facts, "octets": options.octets, "in_flight": options.in_flight,
-        "shards": SHARD_COUNT, "disk_mib_per_second": options.disk_mib_per_second, "runs": common.runs(), "cells": cells,
+        "bench": "spread", "machine": facts, "octets": options.octets,
+        "in_flight": options.in_flight, "shards": SHARD_COUNT,
+        "disk_mib_per_second": options.disk_mib_per_second,
+        "runs": common.runs(), "cells": cells,
     });
     println!("{all}");
     Ok(())

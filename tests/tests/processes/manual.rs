@@ -229,7 +229,8 @@ fn with_generated_password(commands: &str) -> String {
         if line.contains("postroad account add ") && !line.contains("--password-stdin") {
             let command = line.split("  #").next().unwrap_or(line);
             format!(
-                "{command} | tee added\nexport POSTROAD_PASSWORD=$(awk '/^password/ {{ print $2 }}' added)\n"
+                "{command} | tee added\n\
+                 export POSTROAD_PASSWORD=$(awk '/^password/ {{ print $2 }}' added)\n"
             )
         } else if line.contains("postroad send --user ") {
             let command = line.split("  #").next().unwrap_or(line);
