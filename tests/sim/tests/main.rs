@@ -7,7 +7,7 @@ mod scenarios;
 use sim::{FaultProfile, Planted, number_from_env, run_seed, run_seeds_in_parallel};
 
 /// Seeds for each profile in an unoptimised build. `tests/sim/run` runs many more.
-const DEFAULT_SEEDS: u64 = 4;
+const DEFAULT_SEEDS: u64 = 2;
 
 /// Runs a profile. `SEED=n` runs one seed with its trace, `SEEDS=n` and `FROM=n` select a range,
 /// and `PROFILE=name` skips other profiles.
