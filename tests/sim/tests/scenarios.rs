@@ -10,6 +10,7 @@ macro_rules! passes {
 }
 
 passes! {
+    mail_of_a_silent_node_is_due_after_thirty_seconds,
     a_keepalive_counts_from_when_it_was_sent,
     a_revoked_item_gets_no_final_dot,
     late_settle_response_does_not_end_next_attempt,

@@ -1,4 +1,4 @@
-//! Scenarios for a delivery node's lease rules that matter only in rare race conditions.
+//! Scenarios for the time limits of leases, and for rules that matter only in rare race conditions.
 
 use std::time::Instant;
 
@@ -11,7 +11,9 @@ use lease::{
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
+use queue::{ItemState, Rows};
 
+use super::shard::{ShardFixture, sample_envelope};
 use crate::delivery::DeliveryNode;
 
 const LEASE_SESSION_ID: u64 = 5;
@@ -40,6 +42,25 @@ fn leased_items_sending_one(now: Instant) -> (LeasedItems, ItemId) {
     );
     assert_eq!(leased.begin_transaction(item, now), Ok(()));
     (leased, item)
+}
+
+/// Checks that the mail of a dead delivery node is due again half a minute after its last
+/// keepalive, and no earlier.
+pub fn mail_of_a_silent_node_is_due_after_thirty_seconds() {
+    let mut shard = ShardFixture::with_leased_message(sample_envelope(1, 1));
+    let item_state =
+        |shard: &mut ShardFixture| shard.rows.items().range(None, 1)[0].1.state.clone();
+    for _ in 0..30 {
+        shard.advance_one_second();
+    }
+    let state = item_state(&mut shard);
+    assert!(matches!(state, ItemState::Leased { .. }), "{state:?}");
+    shard.advance_one_second();
+    let state = item_state(&mut shard);
+    assert!(
+        matches!(state, ItemState::Waiting { due } if due.0 <= shard.wall_ms()),
+        "{state:?}"
+    );
 }
 
 /// Checks that a slow keepalive response does not postpone the deadline after which a delivery node

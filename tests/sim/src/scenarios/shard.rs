@@ -198,14 +198,19 @@ impl ShardFixture {
                 });
                 self.with_leader(|leader, cx| leader.handle_lease_request(1, keepalive, cx));
             }
-            self.seconds += 1;
-            let environment = LeaderEnvironment {
-                slept_ms: 0,
-                voters_supported_version: self.rows.shard_state().active_version(),
-            };
-            self.with_leader(|leader, cx| leader.run_pending_work(environment, cx));
-            self.apply_proposals();
+            self.advance_one_second();
         }
+    }
+
+    /// Advances time without a keepalive.
+    pub fn advance_one_second(&mut self) {
+        self.seconds += 1;
+        let environment = LeaderEnvironment {
+            slept_ms: 0,
+            voters_supported_version: self.rows.shard_state().active_version(),
+        };
+        self.with_leader(|leader, cx| leader.run_pending_work(environment, cx));
+        self.apply_proposals();
     }
 
     /// Moves the clock while the leader does no work and the delivery node sends no keepalive.
