@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use config::SecretReader;
 use prost::Message;
 use resource::document::AccountBody;
-use resource::{CompiledResources, DocumentKey, DocumentKind, declares_account, declares_nothing};
+use resource::{
+    CompiledResources, Document, DocumentKey, DocumentKind, declares_account, declares_nothing,
+};
 use terminal::Failure;
 
 use super::api_key::missing_http_listener_warning;
@@ -170,12 +172,17 @@ impl AccountFileDirectory {
                 }
             }
         }
+        // Only the contents count: the first or last API key also changes the required level.
+        let is_expected = |documents: &[Document]| {
+            let found = documents.iter().map(|one| (&one.key, &one.body));
+            found.eq(expected.iter().map(|one| (&one.key, &one.body)))
+        };
         for (n, (name, text)) in self.texts.iter().enumerate() {
             if let Some(changed) = edit_account_yaml(text, key, change) {
                 let mut texts = self.texts.clone();
                 texts[n].1.clone_from(&changed);
                 if compile_resource_files(&self.path, texts)
-                    .is_ok_and(|(new, _)| new.documents == expected)
+                    .is_ok_and(|(new, _)| is_expected(&new.documents))
                 {
                     let file = self.path.join(name);
                     return match replace_or_delete_file(&file, &changed) {
