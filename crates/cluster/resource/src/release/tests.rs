@@ -1,3 +1,5 @@
+//! Checks the table of releases against the schemas, the protobuf bodies and the pool files.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
