@@ -155,8 +155,9 @@ impl TestCluster {
     }
 
     pub(super) fn is_proposal_committed(&self, ticket: u64) -> bool {
-        self.events.iter().any(|(_, action)| {
-            matches!(action, GroupAction::CommittedEntry { ticket: t, .. } if *t == ticket)
+        self.events.iter().any(|(_, action)| match action {
+            GroupAction::CommittedEntry { ticket: t, .. } => *t == ticket,
+            _ => false,
         })
     }
 }
