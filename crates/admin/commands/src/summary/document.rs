@@ -13,12 +13,12 @@ use resource::document::{
 use resource::{
     Account, ClusterSettings, DocumentKey, DocumentKind, DomainSettings, EventSettings,
     InboundDomainSettings, OutboundDomainSettings, RecipientValidation, ReplyAction,
-    ResourceSettings, SmartHost, SuppressionSettings, Verification, additions_in_document,
-    domain_of_key, strip_wildcard_prefix,
+    ResourceSettings, SuppressionSettings, Verification, additions_in_document, domain_of_key,
+    strip_wildcard_prefix,
 };
 use serde_json::{Value, json};
 
-use super::next_hop::{describe_smart_host, describe_target};
+use super::next_hop::{describe_smart_host_and_domains, describe_target};
 use super::rewriting::RewritingSummary;
 use super::{account, cluster, describe_additions, merge, pools, sinks, to_strings};
 
@@ -216,11 +216,8 @@ fn summarize_outbound(outbound: &OutboundDomainSettings, has_key: bool) -> Summa
         (true, false, true) => "deferred until a DKIM key is available",
     };
     let mut says = format!("outbound: {clients}, {signing}, class {}", outbound.class);
-    let describe_host = |host: &SmartHost| match &host.recipient_domains[..] {
-        [] => describe_smart_host(host),
-        domains => format!("{} for {}", describe_smart_host(host), domains.join(", ")),
-    };
-    let smart_hosts: Vec<String> = outbound.smart_hosts.iter().map(describe_host).collect();
+    let smart_hosts = outbound.smart_hosts.iter();
+    let smart_hosts: Vec<String> = smart_hosts.map(describe_smart_host_and_domains).collect();
     if !smart_hosts.is_empty() {
         says += &format!(", via {}", smart_hosts.join(" or "));
     }

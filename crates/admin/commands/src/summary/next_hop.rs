@@ -33,8 +33,22 @@ pub fn describe_smart_hosts(hosts: &[SmartHost]) -> String {
     format!("the smart host{plural} {}", hosts.join(", then "))
 }
 
-pub fn describe_smart_host(host: &SmartHost) -> String {
+fn describe_smart_host(host: &SmartHost) -> String {
+    describe_target(&host.target) + &describe_identity(host)
+}
+
+/// Describes a smart host with the recipient domains that it is limited to.
+pub fn describe_smart_host_and_domains(host: &SmartHost) -> String {
     let mut text = describe_target(&host.target);
+    if !host.recipient_domains.is_empty() {
+        text += &format!(" for {}", host.recipient_domains.join(", "));
+    }
+    text + &describe_identity(host)
+}
+
+/// Describes the login and the sender address that the relay uses at a smart host.
+fn describe_identity(host: &SmartHost) -> String {
+    let mut text = String::new();
     if let Some(login) = &host.login {
         let way = login.oauth.as_ref().map_or("", |_| " via OAuth");
         let with = match login.oauth.as_ref().map(|oauth| oauth.credential) {
