@@ -102,7 +102,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("postroad::resource_dir", "config::resource_dir"),
     ("postroad::first_start", "data_dir"),
     ("postroad::permissions", "data_dir::permissions"),
-    ("postroad::spool", "spool"),
+    ("postroad::spool", "local_spool"),
     ("postroad::reputation", "reputation"),
 ];
 
@@ -338,6 +338,7 @@ mod tests {
         assert_enables!("history_service", "queue_node::history_service");
         assert_enables!("proto", "rpc::client");
         assert_enables!("spool", "wal");
+        assert_enables!("postroad::spool", "local_spool");
         assert_enables!("postroad", "config::config_watch");
         assert_enables!("postroad::resource_dir", "config::resource_dir::socket");
         assert_enables!(
