@@ -24,8 +24,8 @@ pub use rewriting::*;
 /// Maximum length in bytes of a `Kind/namespace/name` key: three Kubernetes names of 63 bytes, or
 /// 128 for a DkimKey's name.
 pub const KEY_BYTES_MAX: usize = 256;
-/// Maximum size of a document body in bytes, since queue nodes keep all documents in memory. The
-/// largest RelayDomain takes about 28 KiB. Larger resources are rejected when declared.
+/// Maximum size of a document body in bytes, since queue nodes keep all documents in memory. Larger
+/// resources are rejected when declared, such as a RelayDomain with very long lists of names.
 pub const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// Which nodes get a document.
