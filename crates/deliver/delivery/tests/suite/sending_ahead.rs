@@ -430,6 +430,10 @@ async fn no_envelope_exceeds_a_rate_limit() {
     eventually("one limited message", is_settled).await;
     assert_ne!(backlog.connections_and_envelopes_ahead().1, 0);
     backlog.node.shut_down().await;
-    assert_eq!(backlog.remote.step_count("MAIL"), MESSAGES + 1);
+    // Another envelope may come twice: the node abandons one that it sent ahead if only limited
+    // mail is left and it has no share of the limit yet.
+    let commands = backlog.remote.state.lock().rcpt_commands.clone();
+    let limited = commands.iter().filter(|line| line.contains("<slow@"));
+    assert_eq!(limited.count(), 1, "{commands:?}");
     assert_eq!(backlog.remote.accepted_messages().len(), MESSAGES + 1);
 }

@@ -27,6 +27,8 @@ pub struct HostState {
     pub one_message_per_connection: bool,
     /// The number of messages whose end arrived together with a further command.
     pub commands_behind_content: usize,
+    /// Every RCPT command, also of transactions that were abandoned.
+    pub rcpt_commands: Vec<String>,
     /// The accounts and mechanisms for AUTH, which is optional.
     pub accounts: FakeAuthConfig,
     /// Returns a rejection for `MAIL`, `RCPT` or `DOT`, given the transaction so far.
@@ -56,6 +58,7 @@ impl HostState {
             "MAIL" if self.one_message_per_connection && step.accepted > 0 => {
                 return reply_with("503 5.5.1 nested MAIL command");
             }
+            "RCPT" => self.rcpt_commands.push(step.line.to_owned()),
             "AUTH" | "RESPONSE" => return self.accounts.authenticate(step),
             _ => {}
         }
