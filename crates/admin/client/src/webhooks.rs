@@ -121,7 +121,7 @@ pub struct WebhookSummary {
     pub lag_ms: u64,
     /// The number of events that were set aside.
     pub dead_letters: usize,
-    /// The delivery nodes that hold a shard's webhook lease.
+    /// The delivery nodes that currently send this webhook's events, one for each shard.
     pub nodes: BTreeSet<String>,
     /// Why sending fails on one of the shards.
     pub problem: Option<String>,

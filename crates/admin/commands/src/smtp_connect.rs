@@ -23,7 +23,7 @@ const TIMEOUTS: Timeouts = Timeouts {
 
 #[derive(Clone, Copy)]
 struct Timeouts {
-    /// For the DNS lookup. The system resolver would wait for half a minute.
+    /// How long to wait for the DNS lookup. The system resolver alone may take half a minute.
     lookup: Duration,
     /// How long a refused connection is retried, because a script may have just started the relay.
     refused: Duration,
