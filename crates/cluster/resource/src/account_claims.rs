@@ -147,7 +147,8 @@ impl std::fmt::Display for AccountRefusal {
                 holder,
             } => write!(
                 f,
-                "ServiceAccount {qualified_service_account_name} is already used by the older account {holder}; a ServiceAccount can be used by only one account"
+                "ServiceAccount {qualified_service_account_name} is already used by account \
+                 {holder}; a ServiceAccount can be used by only one account"
             ),
             AccountRefusal::UsernameNotAllowed {
                 username,

@@ -381,8 +381,8 @@ fn older_account_wins_username_and_squatting_is_rejected() {
         (
             6,
             &[
-                "true spec.serviceAccountName: ServiceAccount web is already used by the older \
-                 account shop/d",
+                "true spec.serviceAccountName: ServiceAccount web is already used by account \
+                 shop/d",
             ],
         ),
     ] {
