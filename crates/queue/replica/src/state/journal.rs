@@ -91,7 +91,7 @@ pub(super) fn check_journal(
         let rest = &bytes[at..];
         let length = match classify_batch(rest) {
             BatchStatus::Whole(length) if *tag == TAG_BATCH_START => length,
-            _ if rest.iter().all(|byte| *byte == 0) => return Ok(()),
+            _ if is_all_zero(rest) => return Ok(()),
             _ if active && may_be_torn(rest) => return Ok(()),
             _ => return Err(JournalError::DurableBatchDamaged { at }),
         };
@@ -112,17 +112,26 @@ pub(super) fn check_journal(
     Ok(())
 }
 
+/// Compares whole blocks, which is fast without optimisation too. A journal is preallocated, so this
+/// reads up to 64 MiB at every start.
+fn is_all_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes
+        .chunks(ZEROS.len())
+        .all(|block| ZEROS.starts_with(block))
+}
+
 /// Returns whether the invalid batch at the start of `bytes`, in the active journal, may be a torn
 /// write. It cannot be one if later valid batches prove that it was synced.
 fn may_be_torn(bytes: &[u8]) -> bool {
     let mut synced = is_state_flush_batch(bytes);
     let mut at = 1;
-    while at < bytes.len() {
-        // Most of a journal is preallocated space, so check the tag first.
-        let found = (bytes[at] == TAG_BATCH_START).then(|| classify_batch(&bytes[at..]));
-        match found {
-            Some(BatchStatus::Whole(_)) if synced => return false,
-            Some(BatchStatus::Whole(length)) => {
+    // Most of a journal is preallocated space, so search for the tag first.
+    while let Some(skipped) = memchr::memchr(TAG_BATCH_START, &bytes[at..]) {
+        at += skipped;
+        match classify_batch(&bytes[at..]) {
+            BatchStatus::Whole(_) if synced => return false,
+            BatchStatus::Whole(length) => {
                 synced = is_state_flush_batch(&bytes[at..at + length]);
                 at += length;
             }
