@@ -187,6 +187,16 @@ impl EdgeFixture {
         adjust: impl FnOnce(&mut Config),
         append_deadline: Duration,
     ) -> EdgeFixture {
+        EdgeFixture::start_boxed(runtime, version, Box::new(adjust), append_deadline).await
+    }
+
+    /// Not generic, so that its task is compiled once rather than for each test.
+    async fn start_boxed(
+        runtime: Handle,
+        version: u32,
+        adjust: Box<dyn FnOnce(&mut Config) + '_>,
+        append_deadline: Duration,
+    ) -> EdgeFixture {
         test_support::log::init();
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");

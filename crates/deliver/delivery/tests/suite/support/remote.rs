@@ -103,6 +103,15 @@ impl ScriptedHost {
         tls: Option<TlsAcceptor>,
         script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> ScriptedHost {
+        ScriptedHost::start_boxed(address, tls, Box::new(script)).await
+    }
+
+    /// Not generic, so that its task is compiled once rather than for each script.
+    async fn start_boxed(
+        address: SocketAddr,
+        tls: Option<TlsAcceptor>,
+        script: Box<ScriptFn>,
+    ) -> ScriptedHost {
         let state = Arc::<Mutex<HostState>>::default();
         let deciding = state.clone();
         let server = SmtpServer::builder()
