@@ -42,6 +42,8 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<InMemoryFi
     let metadata = read_metadata(arch)?;
     let mut build = build_command(profile);
     build.args(["--target", &target]);
+    // Published programs keep the entropy source that `.cargo/config.toml` leaves out.
+    build.env("AWS_LC_SYS_NO_JITTER_ENTROPY", "0");
     if !arch.is_host() {
         build.env(
             arch.cargo_target_env_var("LINKER"),
