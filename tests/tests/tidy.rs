@@ -6,7 +6,7 @@ mod graph;
 #[path = "tidy/imports.rs"]
 mod imports;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -95,6 +95,11 @@ fn every_file_is_compiled() {
                 })
             })
     };
+    let mut texts_by_directory = HashMap::<_, Vec<_>>::new();
+    for (name, text) in &files {
+        let texts = texts_by_directory.entry(Path::new(name).parent());
+        texts.or_default().push(text);
+    }
     let stray = files.iter().filter(|(name, _)| {
         let path = Path::new(name);
         let stem = path.file_stem().and_then(|stem| stem.to_str());
@@ -102,12 +107,13 @@ fn every_file_is_compiled() {
             return false;
         };
         let ways = [format!("mod {stem};"), format!("{stem}.rs\"]")];
-        let declares = |(other, text): &(String, String)| {
-            let beside = Path::new(other).parent();
-            let near = beside == Some(place) || beside == place.parent();
-            near && ways.iter().any(|way| text.contains(way))
-        };
-        is_handwritten_rust_file(name) && !is_root(name, stem) && !files.iter().any(declares)
+        let mut near = [Some(place), place.parent()]
+            .into_iter()
+            .filter_map(|directory| texts_by_directory.get(&directory))
+            .flatten();
+        is_handwritten_rust_file(name)
+            && !near.any(|text| ways.iter().any(|way| text.contains(way)))
+            && !is_root(name, stem)
     });
     let stray: Vec<&String> = stray.map(|(name, _)| name).collect();
     assert!(stray.is_empty(), "no `mod` names these: {stray:?}");
