@@ -7,6 +7,10 @@ use clap::ValueEnum;
 /// One core, in the unit of [`TestRequirements::cpu`].
 pub const FULL_CORE_PERCENT: u32 = 100;
 
+/// The share of a test that the schedule gives none. Most are so short that starting the process and
+/// waiting for the disk leave a core idle for part of their time.
+const DEFAULT_CPU_PERCENT: u32 = 65;
+
 /// A group of tests that one command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Tier {
@@ -83,7 +87,7 @@ impl TestSchedule {
         };
         let (rank, cpu) = matching()
             .find_map(|(rank, rule)| Some((rank, rule.cpu?)))
-            .unwrap_or((usize::MAX, FULL_CORE_PERCENT));
+            .unwrap_or((usize::MAX, DEFAULT_CPU_PERCENT));
         let tier = matching().find_map(|(_, rule)| rule.tier);
         TestRequirements {
             cpu,
