@@ -292,13 +292,15 @@ async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
         .await
         .unwrap();
     assert!(!more && items.len() > 1_000, "{} items", items.len());
-    let items = items.into_iter().filter_map(|i| i.item).collect();
-    let drop = AdminAction::Drop;
-    let dropped = admin
-        .admin_client()
-        .apply_action(drop, items, "test", "ballast")
-        .await;
-    dropped.unwrap();
+    let items: Vec<_> = items.into_iter().filter_map(|i| i.item).collect();
+    // These envelopes are large, so on a busy machine a full request would time out.
+    for few in items.chunks(16) {
+        admin
+            .admin_client()
+            .apply_action(AdminAction::Drop, few.to_vec(), "test", "ballast")
+            .await
+            .unwrap();
+    }
     deliver_and_verify(&mut cluster, &[&client], &sink)
         .await
         .unwrap();
