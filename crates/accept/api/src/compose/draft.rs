@@ -7,30 +7,13 @@ use message::labels::Labels;
 use message::limits::HEADER_BYTES_MAX;
 
 use super::body::EncodedBody;
+use super::custom_field::CustomField;
 use super::field::{write_addresses, write_text, write_verbatim};
 use crate::address::Address;
 use crate::error::{ApiError, ErrorKind, check_header_text};
-use crate::limits::{
-    HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_MAX, SUBJECT_BYTES_MAX,
-};
+use crate::limits::{HEADERS_MAX, SUBJECT_BYTES_MAX};
 use crate::outgoing::{Outgoing, distinct_recipients, to_recipients};
 
-/// Fields that come from other parts of the request, or that only mail servers write.
-const RESERVED_FIELDS: [&str; 11] = [
-    "from",
-    "sender",
-    "reply-to",
-    "to",
-    "cc",
-    "bcc",
-    "subject",
-    "mime-version",
-    "received",
-    "return-path",
-    "dkim-signature",
-];
-/// Prefixes of further reserved fields. Content-Language does not affect parsing and is allowed.
-const RESERVED_FIELD_PREFIXES: [&str; 4] = ["content-", "resent-", "arc-", "x-postroad-"];
 /// Fields that a message may have only once (RFC 5322 section 3.6).
 const SINGLE_FIELDS: [&str; 4] = ["date", "message-id", "in-reply-to", "references"];
 
@@ -114,46 +97,28 @@ impl Draft {
     /// Fails if the name is invalid or reserved, if the value has a control character, or if a
     /// limit is exceeded.
     pub fn add_header(&mut self, name: &str, value: &str, field: &str) -> Result<(), ApiError> {
-        self.check_custom_field_name(name)
-            .and_then(|()| check_header_text("header value", value, HEADER_VALUE_BYTES_MAX))
-            .and_then(|()| write_verbatim(name, value, &mut self.custom_fields))
-            .and_then(|()| check_header_size(&self.custom_fields))
-            .map_err(|error| error.at(field))?;
-        self.custom_field_count += 1;
-        Ok(())
+        let encoded = CustomField::encode(name, value).map_err(|error| error.at(field))?;
+        self.add_field(&encoded).map_err(|error| error.at(field))
     }
 
-    fn check_custom_field_name(&self, name: &str) -> Result<(), ApiError> {
+    /// Adds a custom field that other messages may have too.
+    pub(crate) fn add_field(&mut self, field: &CustomField<'_>) -> Result<(), ApiError> {
         if self.custom_field_count == HEADERS_MAX {
             return Err(ApiError::invalid(format!(
                 "a message can have at most {HEADERS_MAX} custom headers"
             )));
         }
-        let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b':';
-        if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
-            return Err(ApiError::invalid(format!(
-                "a header name must be 1 to {HEADER_NAME_BYTES_MAX} printable ASCII characters, \
-                 without spaces or colons"
-            )));
-        }
-        let lower = name.to_ascii_lowercase();
-        let has_reserved_prefix = RESERVED_FIELD_PREFIXES
-            .iter()
-            .any(|it| lower.starts_with(it));
-        if RESERVED_FIELDS.contains(&&*lower) || has_reserved_prefix && lower != "content-language"
-        {
-            return Err(ApiError::invalid(format!(
-                "{name} cannot be a custom header; use the request's own field for it, or send a \
-                 raw message"
-            )));
-        }
-        if SINGLE_FIELDS.contains(&&*lower)
+        let name = field.name();
+        if SINGLE_FIELDS.iter().any(|it| it.eq_ignore_ascii_case(name))
             && split_fields(&self.custom_fields).any(|field| field.has_name(name.as_bytes()))
         {
             return Err(ApiError::invalid(format!(
                 "a message can have only one {name} header"
             )));
         }
+        self.custom_fields.extend_from_slice(field.as_bytes());
+        check_header_size(&self.custom_fields)?;
+        self.custom_field_count += 1;
         Ok(())
     }
 

@@ -6,6 +6,7 @@
 mod attachment;
 mod body;
 mod content_type;
+mod custom_field;
 mod draft;
 mod field;
 #[cfg(test)]
@@ -14,5 +15,6 @@ mod transfer;
 
 pub use attachment::{Attachment, AttachmentData};
 pub use body::{Alternative, Body, EncodedBody};
+pub(crate) use custom_field::CustomField;
 pub use draft::Draft;
 pub use transfer::decode_base64;

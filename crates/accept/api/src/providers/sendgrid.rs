@@ -1,5 +1,6 @@
 //! Mail Send of SendGrid's API v3. Each personalization is one message; all share one body.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use super::fields::{
     Feature, Integer, Presence, RequestTotals, Scalar, entries, id_header_value, items, missing,
     non_empty, parse_json,
 };
+use crate::compose::CustomField;
 use crate::json::{self, List, Map, Object, Text};
 use crate::limits::{
     ALTERNATIVES_MAX, ATTACHMENTS_MAX, HEADERS_MAX, RECIPIENTS_MAX, REPLY_TO_MAX,
@@ -223,9 +225,35 @@ struct Defaults<'a> {
     from: Option<Address>,
     reply_to: Vec<Address>,
     subject: Option<&'a str>,
-    headers: Vec<(&'a str, &'a str)>,
+    headers: Vec<DefaultHeader<'a>>,
     labels: Labels,
     send_at_ms: Option<u64>,
+}
+
+/// A top-level header, which is checked and encoded once for all personalizations.
+struct DefaultHeader<'a> {
+    name: &'a str,
+    lowercase_name: String,
+    /// An error counts only for a personalization that does not override the header.
+    field: Result<CustomField<'a>, ApiError>,
+}
+
+impl<'a> DefaultHeader<'a> {
+    fn new((name, value): (&'a str, &str)) -> DefaultHeader<'a> {
+        DefaultHeader {
+            name,
+            lowercase_name: name.to_ascii_lowercase(),
+            field: CustomField::encode(name, value),
+        }
+    }
+
+    fn add_to(&self, draft: &mut Draft) -> Result<(), ApiError> {
+        self.field
+            .as_ref()
+            .map_err(ApiError::clone)
+            .and_then(|field| draft.add_field(field))
+            .map_err(|error| error.at(format!("headers.{:.100}", self.name)))
+    }
 }
 
 impl Mail<'_> {
@@ -274,7 +302,10 @@ impl Mail<'_> {
             from: optional_address(&self.from, "", "from")?,
             reply_to,
             subject: non_empty(&self.subject),
-            headers: entries(&self.headers),
+            headers: entries(&self.headers)
+                .into_iter()
+                .map(DefaultHeader::new)
+                .collect(),
             labels,
             send_at_ms: send_time(self.send_at.map_or(0, |time| time.0), "", context)?,
         })
@@ -358,9 +389,10 @@ impl Personalization<'_> {
             (None, None) => return Err(missing("subject")),
         }
         let headers = entries(&self.headers);
-        for (name, value) in &defaults.headers {
-            if !headers.iter().any(|own| own.0.eq_ignore_ascii_case(name)) {
-                draft.add_header(name, value, &format!("headers.{name:.100}"))?;
+        let overridden: HashSet<_> = headers.iter().map(|it| it.0.to_ascii_lowercase()).collect();
+        for header in &defaults.headers {
+            if !overridden.contains(&header.lowercase_name) {
+                header.add_to(&mut draft)?;
             }
         }
         for (name, value) in headers {

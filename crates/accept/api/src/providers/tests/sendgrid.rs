@@ -196,3 +196,23 @@ fn responses_have_sendgrids_format() {
     let entry = json!({ "message": "reason", "field": "asm", "help": null });
     assert_eq!(json_body(&response), json!({ "errors": [entry] }));
 }
+
+#[test]
+fn inherited_headers_are_checked_once() {
+    test_support::assert_linear_time("padded headers", 1000, |count| {
+        // Trailing spaces are dropped, so no limit on the output stops this request.
+        let value = json!(format!("v{}", " ".repeat(count * 32)));
+        let headers = (0..50).map(|number| (format!("X-{number}"), value.clone()));
+        let base = with(&mail(), "/headers", Value::Object(headers.collect()));
+        let request = parse(&with_personalizations(&base, count)).unwrap();
+        assert_eq!(request.messages.len(), count);
+    });
+}
+
+#[test]
+fn an_invalid_header_counts_only_where_it_is_inherited() {
+    let base = with(&mail(), "/headers", json!({ "X-Note": "a\nb" }));
+    assert_refused(&post(PATH, base.clone()), Invalid, "headers.X-Note");
+    let own = json!({ "x-note": "c" });
+    parse(&post(PATH, with(&base, "/personalizations/0/headers", own))).unwrap();
+}
