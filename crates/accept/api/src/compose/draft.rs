@@ -2,6 +2,7 @@
 
 use std::slice;
 
+use bytes::Bytes;
 use message::header::split_fields;
 use message::labels::Labels;
 use message::limits::HEADER_BYTES_MAX;
@@ -40,6 +41,8 @@ pub struct Draft {
     pub send_at_ms: Option<u64>,
     /// The field of the request to name if there are no recipients or too many.
     pub recipients_field: String,
+    /// The encoded Reply-To field, or nothing. It stands in for `reply_to`.
+    inherited_reply_to: Bytes,
     /// The encoded Subject field, or nothing.
     subject: Vec<u8>,
     /// The encoded custom fields.
@@ -61,6 +64,7 @@ impl Draft {
             labels: Labels::default(),
             send_at_ms: None,
             recipients_field: String::new(),
+            inherited_reply_to: Bytes::new(),
             subject: Vec::new(),
             custom_fields: Vec::new(),
             custom_field_count: 0,
@@ -89,6 +93,19 @@ impl Draft {
             write_verbatim("Subject", text, &mut self.subject).map_err(|error| error.at(field))?;
         }
         Ok(())
+    }
+
+    /// Encodes the Reply-To field for [`Draft::inherit_reply_to`].
+    pub(crate) fn encode_reply_to(addresses: &[Address]) -> Bytes {
+        let mut field = Vec::new();
+        write_addresses("Reply-To", addresses, &mut field);
+        field.into()
+    }
+
+    /// Sets a Reply-To field that other messages have too.
+    pub(crate) fn inherit_reply_to(&mut self, field: &Bytes) {
+        debug_assert!(self.reply_to.is_empty());
+        self.inherited_reply_to = field.clone();
     }
 
     /// Adds a custom header field. An ASCII value is written as it is.
@@ -131,6 +148,7 @@ impl Draft {
         write_addresses("From", slice::from_ref(&self.from), &mut header);
         write_addresses("Sender", self.sender.as_slice(), &mut header);
         write_addresses("Reply-To", &self.reply_to, &mut header);
+        header.extend_from_slice(&self.inherited_reply_to);
         write_addresses("To", &self.to, &mut header);
         write_addresses("Cc", &self.cc, &mut header);
         if self.to.is_empty() && self.cc.is_empty() {

@@ -223,7 +223,8 @@ pub(super) fn parse(
 /// The top-level values, which a personalization can override.
 struct Defaults<'a> {
     from: Option<Address>,
-    reply_to: Vec<Address>,
+    /// The Reply-To field, which is encoded once for all personalizations.
+    reply_to: Bytes,
     subject: Option<&'a str>,
     headers: Vec<DefaultHeader<'a>>,
     labels: Labels,
@@ -300,7 +301,7 @@ impl Mail<'_> {
         }
         Ok(Defaults {
             from: optional_address(&self.from, "", "from")?,
-            reply_to,
+            reply_to: Draft::encode_reply_to(&reply_to),
             subject: non_empty(&self.subject),
             headers: entries(&self.headers)
                 .into_iter()
@@ -382,7 +383,7 @@ impl Personalization<'_> {
         draft.cc = addresses(items(&self.cc), prefix, "cc")?;
         draft.bcc = addresses(items(&self.bcc), prefix, "bcc")?;
         draft.recipients_field = format!("{prefix}to");
-        draft.reply_to.clone_from(&defaults.reply_to);
+        draft.inherit_reply_to(&defaults.reply_to);
         match (non_empty(&self.subject), defaults.subject) {
             (Some(subject), _) => draft.set_subject(subject, &format!("{prefix}subject"))?,
             (None, Some(subject)) => draft.set_subject(subject, "subject")?,
