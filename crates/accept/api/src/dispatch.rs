@@ -7,7 +7,7 @@ use message::Ulid;
 
 use crate::context::Context;
 use crate::error::{ApiError, ErrorKind};
-use crate::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use crate::limits::{IDEMPOTENCY_KEY_BYTES_MAX, REQUEST_HEADER_BYTES_MAX};
 use crate::outgoing::Outgoing;
 use crate::{json, native, providers};
 
@@ -162,6 +162,20 @@ impl SendEndpoint {
             }),
             SendEndpoint::Provider(endpoint) => providers::parse(endpoint, headers, body, context),
         }
+    }
+
+    /// Returns, without parsing the body, about how many bytes its messages can take for their copies
+    /// of the values that they all inherit.
+    pub fn inherited_bytes_max(self, body: &[u8]) -> usize {
+        if self != SendEndpoint::Provider(providers::Endpoint::SendGrid) {
+            return 0;
+        }
+        // The personalizations are a list of objects, and so are the recipients of each.
+        let has_object = |start: &usize| body[start + 1..].trim_ascii_start().starts_with(b"{");
+        let lists = memchr::memchr_iter(b'[', body).filter(has_object).count();
+        let copies = lists.saturating_sub(2);
+        let each = body.len().min(message::limits::HEADER_BYTES_MAX);
+        copies.saturating_mul(each).min(REQUEST_HEADER_BYTES_MAX)
     }
 
     /// Renders the outcome of each message that was tried, in the order of the request. A dry run

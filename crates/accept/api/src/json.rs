@@ -65,6 +65,40 @@ pub fn response(status: StatusCode, body: &impl Serialize) -> Response<Bytes> {
     typed_response(status, "application/json", body.into())
 }
 
+/// A text in pieces. A part that it repeats is in memory only once.
+#[derive(Clone, Debug)]
+pub struct SharedPieces {
+    /// The pieces, in order.
+    pub pieces: Vec<Bytes>,
+    /// The bytes of memory that they take.
+    pub memory_bytes: usize,
+}
+
+impl From<Bytes> for SharedPieces {
+    fn from(text: Bytes) -> SharedPieces {
+        SharedPieces {
+            memory_bytes: text.len(),
+            pieces: vec![text],
+        }
+    }
+}
+
+impl SharedPieces {
+    /// Returns `text` with `replacement` in the place of each `placeholder`.
+    pub(crate) fn replace(text: Bytes, placeholder: &[u8], replacement: &Bytes) -> SharedPieces {
+        let (mut pieces, mut start) = (Vec::new(), 0);
+        for found in memchr::memmem::find_iter(&text, placeholder) {
+            pieces.extend([text.slice(start..found), replacement.clone()]);
+            start = found + placeholder.len();
+        }
+        pieces.push(text.slice(start..));
+        SharedPieces {
+            memory_bytes: text.len() + replacement.len() + size_of_val(&pieces[..]),
+            pieces,
+        }
+    }
+}
+
 pub(crate) fn typed_response(
     status: StatusCode,
     content_type: &'static str,

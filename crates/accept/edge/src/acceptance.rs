@@ -24,8 +24,10 @@ use crate::block_lists::BlockListHit;
 use crate::client::PeerInfo;
 use crate::log::SessionLogger;
 use crate::node::EdgeNodeState;
+use crate::permit::SessionPermit;
 use crate::quota::QuotaReservation;
 use crate::tls::NegotiatedTls;
+use crate::transport::SharedTransport;
 
 mod checks;
 mod content;
@@ -38,6 +40,7 @@ mod milters;
 mod null_sender;
 mod options;
 mod outcome;
+mod owner;
 mod rewrite;
 mod span;
 mod srs;
@@ -66,6 +69,10 @@ pub(crate) struct MailClient {
     pub account: Option<Arc<Account>>,
     /// The `traceparent` of the HTTP request, if tracing is on.
     pub traceparent: Option<SpanContext>,
+    /// The connection's place among those of the node, if it came through a listener.
+    pub permit: Option<Arc<SessionPermit>>,
+    /// The connection of an HTTP request, if it came through a listener.
+    pub transport: Option<SharedTransport>,
     /// Our hostname when the client connected, as in the SMTP greeting.
     hostname: Arc<str>,
     /// The block lists that list the client, once they have been queried.
@@ -136,6 +143,8 @@ impl MailClient {
             tls_at_proxy: false,
             account: None,
             traceparent: None,
+            permit: None,
+            transport: None,
             block_list_hits: OnceLock::new(),
             client_name: OnceLock::new(),
         }

@@ -15,6 +15,7 @@
 //! dot. With older versions they start the first chunk.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,25 +38,33 @@ use crate::append_core::{
     outcome_from_append_result,
 };
 use crate::append_request::{self, RequiredExtensions, StoredOptions};
-use crate::buffer_budget::BufferBudget;
+use crate::buffer_budget::BufferedContent;
 use crate::chunk_allocator::ChunkAllocator;
 use crate::chunk_sizes::ChunkSizeTracker;
 use crate::header_repair::HeaderRepair;
 use crate::inspect::MessageInspection;
-use crate::memory::{MemoryBudget, MemoryReservation};
 use crate::shard_runs::StickyShardSelector;
+use crate::shares::{
+    ALLOCATION_UNIT_BYTES, MemoryBudget, MemoryReservation, MemoryUse, Owner, SendWindows,
+};
 use crate::tls::NegotiatedTls;
 
 /// Factor by which the flush delay is extended for a chunk below the minimum chunk size. The result
 /// is eight minutes, less than the ten after which the queue considers an upload abandoned.
 const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
+/// A partial chunk of at least this many bytes is flushed early if others wait for memory.
+const EARLY_FLUSH_BYTES_MIN: usize = 64 << 10;
+/// How often within the flush delay such a chunk looks for waiters: every five seconds.
+const EARLY_FLUSH_CHECKS: u32 = 24;
 
 /// The shared state that an edge node needs to append messages to the queue.
 #[derive(Clone)]
 pub(crate) struct QueueAppender {
     pub queue: QueueClient,
     pub memory: MemoryBudget,
-    pub buffer_budget: BufferBudget,
+    pub windows: Arc<SendWindows>,
+    /// Whose shares of `memory` and `windows` a message uses.
+    pub owner: Owner,
     /// Name of this node.
     pub node: Arc<str>,
     pub flush_delay: Duration,
@@ -115,6 +124,8 @@ pub(crate) struct IncomingMessage {
     /// Present while the message may allocate whole chunks ahead of its content.
     preallocation: Option<OwnedSemaphorePermit>,
     chunk_started: Instant,
+    /// When the message last looked for others that wait for its memory.
+    waiters_checked: Instant,
     chunk_sizes: ChunkSizeTracker,
     /// The chunk upload in progress. Only one runs at a time, because the queue stores chunks in
     /// sequence.
@@ -159,6 +170,15 @@ impl QueueAppender {
         self.queue.current_topology().state_machine() >= proto::version::FULL_ACCOUNTING
     }
 
+    fn empty_reservation(&self, purpose: MemoryUse) -> MemoryReservation {
+        self.memory.empty_reservation(&self.owner, purpose)
+    }
+
+    /// Returns an empty buffer for content that cannot be streamed.
+    pub fn new_buffer(&self) -> BufferedContent {
+        BufferedContent::new(self.empty_reservation(MemoryUse::Buffered))
+    }
+
     /// Starts receiving the content for `envelope`, of at most `bytes_max` bytes.
     pub fn begin_message(
         self,
@@ -186,9 +206,10 @@ impl QueueAppender {
         } else {
             HeaderRepair::Passthrough
         };
-        let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT_BYTES);
+        let mut buffer = BytesMut::with_capacity(ALLOCATION_UNIT_BYTES);
         buffer.extend_from_slice(&leading);
         let stored_bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
+        let now = Instant::now();
         IncomingMessage {
             envelope,
             original_sender: None,
@@ -205,9 +226,10 @@ impl QueueAppender {
             inspection: None,
             outgoing,
             buffer,
-            reservation: self.memory.empty_reservation(),
+            reservation: self.empty_reservation(MemoryUse::Streamed),
             preallocation: None,
-            chunk_started: Instant::now(),
+            chunk_started: now,
+            waiters_checked: now,
             chunk_sizes: ChunkSizeTracker::new(stored_bytes_max),
             in_flight: None,
             queued: false,
@@ -230,9 +252,8 @@ impl IncomingMessage {
             let least = self.chunk_sizes.min_next_chunk_bytes();
             // Never wait for memory while holding a reservation, to avoid a deadlock.
             if self.buffer.is_empty() {
-                let wanted = part.max(least);
-                if !self.reservation.try_grow(wanted) {
-                    self.reservation.grow(wanted).await;
+                if !self.reservation.grow(part.max(least)).await {
+                    return self.mark_failed(Reply::no_memory(), "memory");
                 }
             } else if !self.reservation.try_grow(self.buffer.len() + part) {
                 if self.buffer.len() < least {
@@ -244,8 +265,8 @@ impl IncomingMessage {
                 {
                     self.send_chunk().await;
                     continue;
-                } else {
-                    self.reservation.grow(self.buffer.len() + part).await;
+                } else if !self.reservation.grow(self.buffer.len() + part).await {
+                    return self.mark_failed(Reply::no_memory(), "memory");
                 }
             }
             let allocator = &self.appender.chunk_allocator;
@@ -319,13 +340,23 @@ impl IncomingMessage {
         if let Some(held) = self.buffered_content() {
             return Some(held.last_stall_check() + self.appender.flush_delay);
         }
-        let waiting = self.failed.is_none() && !self.buffer.is_empty();
-        let delay = if self.buffer.len() < self.chunk_sizes.min_next_chunk_bytes() {
-            self.appender.flush_delay * SMALL_CHUNK_DELAY_FACTOR
+        let is_waiting = self.failed.is_none() && !self.buffer.is_empty();
+        let least = self.chunk_sizes.min_next_chunk_bytes();
+        let mut due = self.chunk_deadline();
+        if self.buffer.len() >= least.max(EARLY_FLUSH_BYTES_MIN) {
+            let checked = self.waiters_checked.max(self.chunk_started);
+            due = due.min(checked + self.appender.flush_delay / EARLY_FLUSH_CHECKS);
+        }
+        is_waiting.then_some(due)
+    }
+
+    /// Returns when to flush a partial chunk even if nobody needs its memory.
+    fn chunk_deadline(&self) -> Instant {
+        if self.buffer.len() < self.chunk_sizes.min_next_chunk_bytes() {
+            self.chunk_started + self.appender.flush_delay * SMALL_CHUNK_DELAY_FACTOR
         } else {
-            self.appender.flush_delay
-        };
-        waiting.then(|| self.chunk_started + delay)
+            self.chunk_started + self.appender.flush_delay
+        }
     }
 
     /// Flushes the buffered content if its deadline has passed.
@@ -335,8 +366,10 @@ impl IncomingMessage {
         }
         if self.buffered_content().is_some() {
             self.defer_if_stalled(now)
-        } else {
+        } else if self.chunk_deadline() <= now || self.reservation.is_contended() {
             self.send_chunk().await
+        } else {
+            self.waiters_checked = now;
         }
     }
 
@@ -377,9 +410,12 @@ impl IncomingMessage {
         }
         let facts = self.build_message_facts(placement.id, commit, recipients, priority);
         let content = std::mem::take(&mut self.buffer).freeze();
+        let (bytes, count) = (content.len(), recipients.len());
         let append = self.outgoing.final_request(facts, content);
         let (queue, timeout) = (&self.appender.queue, self.appender.queue_timeout);
-        let result = queue.append_within(placement.shard, append, timeout).await;
+        let append = pin!(queue.append_within(placement.shard, append, timeout));
+        let (windows, owner) = (&self.appender.windows, &self.appender.owner);
+        let result = windows.append(owner, bytes, count, append).await;
         let outcome = outcome_from_append_result(placement.id, result);
         self.queued = matches!(outcome, AppendOutcome::Queued(_));
         outcome
@@ -413,15 +449,16 @@ impl IncomingMessage {
             // The client is slow, memory is low, or the content has ended.
             self.preallocation = None;
         }
-        self.chunk_sizes.record_chunk(data.len());
+        let bytes = data.len();
+        self.chunk_sizes.record_chunk(bytes);
         let chunk = self.outgoing.chunk_request(placement, data);
-        let (queue, timeout) = (self.appender.queue.clone(), self.appender.queue_timeout);
-        let share = std::mem::replace(
-            &mut self.reservation,
-            self.appender.memory.empty_reservation(),
-        );
+        let appender = self.appender.clone();
+        let next_share = appender.empty_reservation(MemoryUse::Streamed);
+        let share = std::mem::replace(&mut self.reservation, next_share);
         self.in_flight = Some(tokio::spawn(async move {
-            let result = queue.append_within(placement.shard, chunk, timeout).await;
+            let (queue, owner) = (&appender.queue, &appender.owner);
+            let append = pin!(queue.append_within(placement.shard, chunk, appender.queue_timeout));
+            let result = appender.windows.append(owner, bytes, 0, append).await;
             drop(share);
             result
         }));
@@ -454,7 +491,7 @@ impl IncomingMessage {
         }
         self.buffer = BytesMut::new();
         self.preallocation = None;
-        self.reservation = self.appender.memory.empty_reservation();
+        self.reservation.release();
     }
 
     /// Assigns the message ID on first use. The ID determines the queue shard, so the number of

@@ -10,8 +10,8 @@ use resource::{AuthUse, EdgeSettings, ProcessHostnames, TrustedProxyNetworks};
 use crate::certificates::Certificates;
 use crate::client::ClientAddressSource;
 
-/// Maximum bytes of message content buffered across all SMTP sessions. At the limit, the node stops
-/// reading sockets.
+/// The node's budget for messages, request bodies and responses, in bytes. The node stops reading
+/// from a client that has used up its share.
 pub const BODY_BYTES_MAX: usize = 128 << 20;
 
 /// TLS handshake timeout. A normal handshake takes two round trips; this bounds how long a stalled

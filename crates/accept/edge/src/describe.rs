@@ -76,8 +76,8 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_memory_waits_total",
         &[],
-        "Number of times an SMTP session or HTTP request had to wait because the edge node reached its memory \
-         limit for buffered mail.",
+        "Number of times an SMTP session or HTTP request had to wait because its sender had used up its \
+         share of the edge node's memory budget.",
     ),
     (
         "postroad_milter_verdicts_total",
@@ -107,8 +107,8 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     ),
     (
         "postroad_refused_sessions_total",
-        &[("limit", "`total`, `source`")],
-        "SMTP sessions and HTTP connections rejected because the connection limit of the edge node or the limit per client address was reached.",
+        &[("limit", "`total`, `source`, `share`")],
+        "SMTP sessions and HTTP connections rejected or closed because of the connection limit of the edge node, the limit per client address, or the share of a tenant, an account or inbound mail.",
     ),
     (
         "postroad_sessions_total",

@@ -72,8 +72,7 @@ impl IncomingMessage {
             return Some(self.complete_header(submission));
         }
         if header.buffered_bytes() > UNCOUNTED_HEADER_BYTES {
-            let held =
-                held.get_or_insert_with(|| Box::new(self.appender.buffer_budget.new_buffer()));
+            let held = held.get_or_insert_with(|| Box::new(self.appender.new_buffer()));
             if !held.reserve(header.buffered_bytes()).await {
                 self.mark_failed(Reply::no_memory(), "memory");
             }

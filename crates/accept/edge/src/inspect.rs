@@ -104,7 +104,7 @@ impl IncomingMessage {
             plan.has_milters || adds_fields && !self.supports_split_messages();
         self.inspection = Some(Box::new(MessageInspection {
             plan,
-            buffered: Some(self.appender.buffer_budget.new_buffer()),
+            buffered: Some(self.appender.new_buffer()),
             header: None,
             in_body: false,
             buffers_whole_message,

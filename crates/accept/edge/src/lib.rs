@@ -21,6 +21,8 @@
 //!                └─► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
 //! ```
 //!
+//! `shares/` divides memory, threads and the way to the queue among tenants.
+//!
 //! The main types are [`Config`] and [`EdgeHandle`].
 
 use std::io;
@@ -56,7 +58,6 @@ mod inspect;
 mod listen;
 mod log;
 mod logins;
-mod memory;
 mod milters;
 mod node;
 mod outages;
@@ -70,9 +71,11 @@ mod sender_holds;
 mod session;
 mod session_tickets;
 mod shard_runs;
+mod shares;
 mod tls;
+mod transport;
 
-pub use crate::http::HttpApi;
+pub use crate::http::{HttpApi, ResponseBody};
 pub use acceptance::{GiveUpError, LocalMessage, LocalSubmitter, StoredSrsKey};
 pub use append::CHUNK_BYTES_MAX;
 pub use certificates::{CERTIFICATE_PAIRS_MAX, CertificateError, Certificates};
@@ -89,12 +92,11 @@ pub use ready::Readiness;
 use crate::http::HttpState;
 use append::QueueAppender;
 use block_lists::BlockListChecker;
-use buffer_budget::BufferBudget;
 use call_forward::RecipientVerifier;
 use logins::PasswordChecker;
-use memory::MemoryBudget;
 use milters::MilterRunner;
 use node::EdgeNodeState;
+use shares::MemoryBudget;
 
 /// Why an edge node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -169,11 +171,11 @@ pub fn start(
     if addresses.is_empty() {
         return Err(EdgeError::NoListener);
     }
-    let memory = MemoryBudget::new(config.body_memory_bytes);
     let appender = QueueAppender {
         queue,
-        buffer_budget: BufferBudget::new(&memory),
-        memory,
+        memory: MemoryBudget::new(config.body_memory_bytes),
+        windows: Arc::default(),
+        owner: Default::default(),
         node: config.name.as_str().into(),
         flush_delay: config.chunk_flush_delay,
         queue_timeout: rpc::client::APPEND_DEADLINE,

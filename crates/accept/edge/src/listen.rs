@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use message::Reply;
 use tokio::net::{TcpListener, TcpStream};
@@ -14,7 +14,7 @@ use tracing::Instrument;
 use crate::client::{self, PeerAddressOrigin, PeerInfo, ProxyHeaderError};
 use crate::http::{self, HttpState};
 use crate::node::EdgeNodeState;
-use crate::permit::{ExceededSessionLimit, SessionPermit};
+use crate::permit::{ExceededSessionLimit, OWNERLESS_GRACE_PERIOD, SessionPermit};
 use crate::proxy::{self, Header};
 use crate::session::SmtpSessionHandler;
 use crate::tls;
@@ -107,7 +107,9 @@ fn admit_connection(
         implicit_tls: listener.implicit_tls,
         http: is_http.then(|| listener.http.clone()),
     };
-    let permit = node.session_limiter.try_acquire(settings.connections);
+    let now = Instant::now();
+    let safe_until = now + settings.greeting_pause + OWNERLESS_GRACE_PERIOD;
+    let permit = (node.session_limiter).try_acquire(settings.connections, now, safe_until);
     let permit =
         permit.and_then(|permit| count_against_source_limit(node, permit, &peer, &protocol));
     let permit = match permit {
@@ -120,8 +122,23 @@ fn admit_connection(
         tracing::debug!(%error, %client, "client connection closed before the session started");
         return;
     }
-    let session = identify_client_and_run_session(node.clone(), socket, peer, protocol, permit);
-    sessions.spawn(session);
+    let evicted = permit.evicted.clone();
+    let session = Box::pin(identify_client_and_run_session(
+        node.clone(),
+        socket,
+        peer,
+        protocol,
+        permit,
+    ));
+    sessions.spawn(async move {
+        if evicted.run_until_cancelled(session).await.is_none() {
+            tracing::info!(
+                %client,
+                "closed a connection that had neither logged in nor named a sender, because the \
+                 connection limit is reached"
+            );
+        }
+    });
 }
 
 /// Counts the session against the per-source limit if the client's address is known. A trusted
@@ -174,9 +191,8 @@ async fn identify_client_and_run_session(
     // A debug-level span is enough, because the user-facing log lines include the client's address
     // as a field of their own.
     let span = tracing::debug_span!("accept", client = %peer.client);
-    let session = run_session(node.clone(), socket, peer, protocol).instrument(span);
+    let session = run_session(node.clone(), socket, peer, protocol, permit.into()).instrument(span);
     let _ = node.abort_sessions.run_until_cancelled(session).await;
-    drop(permit);
 }
 
 async fn run_session(
@@ -184,6 +200,7 @@ async fn run_session(
     socket: TcpStream,
     peer: PeerInfo,
     protocol: ConnectionProtocol,
+    permit: Arc<SessionPermit>,
 ) {
     let Some(config) = node.tls.clone().filter(|_| protocol.implicit_tls) else {
         return match &protocol.http {
@@ -194,10 +211,15 @@ async fn run_session(
                     Either::Left(socket),
                     None,
                     peer,
+                    permit,
                 ))
                 .await
             }
-            None => SmtpSessionHandler::new(node, socket, peer).run().await,
+            None => {
+                SmtpSessionHandler::new(node, socket, peer)
+                    .run(permit)
+                    .await
+            }
         };
     };
     let client = peer.client.ip();
@@ -227,12 +249,13 @@ async fn run_session(
                 Either::Right(stream),
                 Some(facts),
                 peer,
+                permit,
             ))
             .await;
         }
         (Ok((stream, facts)), None) => {
             let session = SmtpSessionHandler::new_implicit_tls(node, stream, facts, peer);
-            session.run().await;
+            session.run(permit).await;
         }
         (Err(error), _) => tracing::info!(%client, %error, "TLS handshake with the client failed"),
     }
@@ -267,7 +290,7 @@ fn refuse_session(
     exceeded: ExceededSessionLimit,
     protocol: &ConnectionProtocol,
 ) {
-    metrics::counter!("postroad_refused_sessions_total", "limit" => exceeded.as_str()).increment(1);
+    exceeded.count();
     let what = if protocol.http.is_some() {
         "HTTP connection"
     } else {

@@ -1,8 +1,8 @@
 //! Verifies passwords on blocking threads with limited concurrency, since each check takes
 //! milliseconds of CPU.
 
+use std::net::IpAddr;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::hmac;
@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use policy::{ExpiringLruCache, FailedLoginTracker};
 use resource::Account;
 use sasl::{ScramVerifier, Secret};
-use tokio::sync::Semaphore;
-use tokio::task::JoinError;
+
+use crate::shares::{Owner, TurnLimits, Turns};
 
 /// Maximum password verifiers (salted hashes) per account. An account has two during password
 /// rotation.
@@ -21,15 +21,21 @@ const PASSWORD_HASHES_PER_ACCOUNT_MAX: usize = 2;
 const PASSWORD_CACHE_TTL: Duration = Duration::from_secs(300);
 /// Maximum cached passwords, about 50 bytes each.
 const CACHE_ENTRIES_MAX: usize = 20_000;
+/// Maximum checks that wait for one username from one source. They take about a second in all.
+const WAITING_CHECKS_MAX: usize = 256;
+
+/// A password was not checked, and the client should try again.
+#[derive(Debug)]
+pub(crate) struct CheckUnavailable;
 
 /// Login state shared by all sessions of a node.
 pub(crate) struct PasswordChecker {
     /// Limits concurrent password checks to half the number of CPUs, so that password guessing
-    /// cannot stall mail.
-    permits: Arc<Semaphore>,
+    /// cannot stall mail. Sources take turns, and so do the usernames of a source.
+    permits: Turns,
     /// Separate concurrency limit for accounts whose password hashes are slow to check, so that
     /// they delay only each other.
-    expensive_permits: Arc<Semaphore>,
+    expensive_permits: Turns,
     /// Cache of correct passwords, keyed by the HMAC of verifier and password. Entries for a
     /// removed verifier never match.
     verified: Mutex<ExpiringLruCache<[u8; 32], ()>>,
@@ -42,9 +48,17 @@ impl PasswordChecker {
     pub fn new() -> PasswordChecker {
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let key: [u8; 32] = rand::random();
+        let turns = |places| {
+            Turns::new(TurnLimits {
+                node: places,
+                tenant: places,
+                account: places,
+                waiters: WAITING_CHECKS_MAX,
+            })
+        };
         PasswordChecker {
-            permits: Arc::new(Semaphore::new((cpus / 2).max(1))),
-            expensive_permits: Arc::new(Semaphore::new(1)),
+            permits: turns((cpus / 2).max(1)),
+            expensive_permits: turns(1),
             verified: Mutex::new(ExpiringLruCache::new(PASSWORD_CACHE_TTL, CACHE_ENTRIES_MAX)),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             failed: Mutex::default(),
@@ -55,12 +69,14 @@ impl PasswordChecker {
     /// same time whether or not the account exists.
     ///
     /// # Errors
-    /// Fails if the task that checks the password fails, which is a bug.
+    /// Fails if too many checks for `username` from `source` are waiting.
     pub async fn check_password(
         &self,
+        source: Option<IpAddr>,
+        username: &str,
         account: Option<&Account>,
         password: Secret,
-    ) -> Result<Option<ScramVerifier>, JoinError> {
+    ) -> Result<Option<ScramVerifier>, CheckUnavailable> {
         let own = account.map_or(&[][..], |account| account.verifiers.as_slice());
         let tags: Vec<[u8; 32]> = own
             .iter()
@@ -74,18 +90,26 @@ impl PasswordChecker {
         verifiers.resize_with(PASSWORD_HASHES_PER_ACCOUNT_MAX.max(own.len()), || {
             ScramVerifier::decoy_for_unknown_user("", &[0; 32])
         });
-        let place = self.semaphore_for(own).clone().acquire_owned().await;
+        // Not the account's tenant, whose turns anybody could then use up by guessing.
+        let owner = Owner::new(Owner::stranger(source).account, username.to_lowercase());
+        let place = self.turns_for(own).take(&owner, 1).await;
+        let place = place.ok_or(CheckUnavailable)?;
+        // Another session of the same application may have had its turn meanwhile.
+        if let Some(found) = tags.iter().position(is_right) {
+            return Ok(Some(own[found].clone()));
+        }
         let check = tokio::task::spawn_blocking(move || {
             let _place = place;
             let mut verifiers = verifiers.iter();
             verifiers.position(|one| one.matches_password(password.expose()))
         });
-        let found = check.await.inspect_err(|error| {
+        let found = check.await.map_err(|error| {
             tracing::error!(
                 %error,
                 "password check failed with an internal error; returning a temporary failure \
                  to the client",
             );
+            CheckUnavailable
         });
         let Some(found) = found?.filter(|found| *found < own.len()) else {
             return Ok(None);
@@ -96,7 +120,7 @@ impl PasswordChecker {
         Ok(Some(own[found].clone()))
     }
 
-    fn semaphore_for(&self, verifiers: &[ScramVerifier]) -> &Arc<Semaphore> {
+    fn turns_for(&self, verifiers: &[ScramVerifier]) -> &Turns {
         if verifiers
             .iter()
             .any(ScramVerifier::exceeds_default_iterations)
@@ -137,6 +161,8 @@ pub(crate) fn scram_verifiers_or_decoy(
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     #[test]
@@ -144,9 +170,10 @@ mod tests {
         let logins = PasswordChecker::new();
         let usual = ScramVerifier::decoy_for_unknown_user("ann", &[0; 32]);
         let text = usual.to_string().replacen("10000:", "1000000:", 1);
-        let expensive = logins.semaphore_for(&[usual.clone(), text.parse().unwrap()]);
-        let _all = expensive.try_acquire_many(expensive.available_permits() as u32);
-        assert_eq!(expensive.available_permits(), 0);
-        assert!(logins.semaphore_for(&[usual]).try_acquire().is_ok());
+        let expensive = logins.turns_for(&[usual.clone(), text.parse().unwrap()]);
+        let take = |turns: &Turns| turns.take(&Owner::default(), 1).now_or_never();
+        let _only = take(expensive).unwrap();
+        assert!(take(expensive).is_none());
+        assert!(take(logins.turns_for(&[usual])).is_some());
     }
 }

@@ -18,8 +18,10 @@ use crate::acceptance::{MailClient, MailTransaction};
 use crate::append::IncomingMessage;
 use crate::client::{PeerAddressOrigin, PeerInfo};
 use crate::node::EdgeNodeState;
+use crate::permit::SessionPermit;
 use crate::proxy;
 use crate::tls::{self, NegotiatedTls, TlsSocket};
+use crate::transport::{Transport, is_closed, unless_client_leaves};
 
 mod decide;
 mod login;
@@ -29,9 +31,6 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// How long to wait for the client to close after our last reply.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A plaintext or TLS stream.
-type Transport = Either<TcpStream, TlsSocket>;
 
 /// One SMTP session.
 pub(crate) struct SmtpSessionHandler {
@@ -107,7 +106,8 @@ impl SmtpSessionHandler {
     }
 
     /// Runs the session until either side ends it.
-    pub async fn run(mut self) {
+    pub async fn run(mut self, permit: Arc<SessionPermit>) {
+        self.client.permit = Some(permit);
         let client = self.client.peer.client.ip();
         let ended = loop {
             match self.command_loop().await {
@@ -178,9 +178,10 @@ impl SmtpSessionHandler {
                 }
                 Output::Body(content) => {
                     self.flush().await?;
-                    self.client
-                        .push_content(&mut self.transaction, &content)
-                        .await;
+                    // This can wait for memory.
+                    let push = pin!(self.client.push_content(&mut self.transaction, &content));
+                    let pushed = unless_client_leaves(push, || is_closed(&self.socket));
+                    pushed.await.ok_or(io::ErrorKind::ConnectionAborted)?;
                 }
                 Output::Forget => self.transaction = MailTransaction::default(),
                 Output::StartTls => return Ok(CommandLoopExit::StartTls),

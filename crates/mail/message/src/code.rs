@@ -69,7 +69,8 @@ table! {
     /// The limit on concurrent sessions is reached, either in total or for this client address.
     too_many_sessions = 421 (4, 7, 0) "too many connections, try again later",
         "The edge node has reached its connection limit, either in total or for this client \
-         address.",
+         address. After AUTH or MAIL, it means that the account, its tenant or inbound mail has \
+         used up its share of the connections.",
         "Raise `limits.connections` or `limits.connectionsPerSource` in the EdgePool, or add edge nodes. The metric `postroad_refused_sessions_total` shows which limit was reached.";
     /// No configuration is available yet.
     no_configuration = 421 (4, 3, 2) "server not configured yet, try again later",
@@ -311,9 +312,9 @@ table! {
         "The sender must request delisting, or log in. Mail to `postmaster` is still accepted: see [filters](../guides/filters.md#block-lists).";
     /// The edge has no memory to buffer the message for its milters (RFC 3463 3.4).
     no_memory = 452 (4, 3, 1) "insufficient memory for this message, try again later",
-        "The edge node's memory buffer is full. The buffer is needed for messages that a milter \
-         checks or that have a large header section. This message waited too long for buffer \
-         space, or arrived too slowly while other messages were waiting.",
+        "The sender has used up its share of the edge node's memory, most likely with messages \
+         that a milter checks or that have a large header section. This message waited too long \
+         for memory, or all but stopped arriving while other messages were waiting.",
         "Clients retry. If the error recurs, check for a slow milter or add edge nodes: see [filters](../guides/filters.md#memory).";
     /// The message should be put on hold, but the queue's storage format does not support that.
     cannot_hold = 451 (4, 3, 0) "the message cannot be put on hold now, try again later",

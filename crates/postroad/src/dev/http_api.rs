@@ -20,7 +20,7 @@ const API_PATHS: [&str; 5] = [
 pub fn router(api: edge::HttpApi, listener: SocketAddr) -> Router {
     let handler = move |ConnectInfo(client): ConnectInfo<SocketAddr>, request: Request| {
         let api = api.clone();
-        async move { api.respond(request, client, listener).await.map(Body::from) }
+        async move { api.respond(request, client, listener).await.map(Body::new) }
     };
     // Amazon SES v1 posts to the root, whose GET belongs to the console.
     let mut router = Router::new().route("/", post(handler.clone()));

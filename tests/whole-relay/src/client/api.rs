@@ -119,7 +119,8 @@ fn native(relay: &Relay, mail: &Mail) -> Value {
     message["return_path"] = json!(mail.sender);
     message["text"] = json!(compose::body(mail));
     message["tags"] = json!([mail.label()]);
-    message["metadata"] = json!({"order": mail.label()});
+    // Long enough for a look-up to share one copy among its events.
+    message["metadata"] = json!({"order": mail.label(), "cart": mail.label().repeat(20)});
     if mail.is_scheduled {
         message["send_at"] = json!(relay.send_at.to_string());
     }

@@ -1,9 +1,10 @@
 //! Looking up and cancelling a message.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use events::{Event, EventLabels, Timeline};
+use events::{Event, EventLabels, SendOptionsJson, Timeline};
 use http::{Response, StatusCode, Uri};
 use message::Ulid;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -11,8 +12,17 @@ use serde::{Serialize, Serializer};
 
 use super::MESSAGE_PREFIX;
 use super::parameters::{Query, path_parameter};
-use crate::json::{self, Time};
+use crate::json::{self, SharedPieces, Time};
 use crate::{ApiError, ErrorKind};
+
+/// Labels of more bytes are in memory once for all events of a response. Sharing costs 64 bytes for
+/// each event.
+const COPIED_LABEL_BYTES_MAX: usize = 128;
+
+/// Stands for the shared labels while a response is serialized. Its JSON spans several fields, so no
+/// string can contain it, and a message whose own labels are equal to it shares nothing.
+static PLACEHOLDER_LABELS: LazyLock<Arc<EventLabels>> =
+    LazyLock::new(|| EventLabels::new([], [], "\0").into());
 
 /// Returns the queue ID in the path of a request.
 ///
@@ -55,6 +65,8 @@ pub struct MessageStatus<'a> {
     /// and do not count for `state`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     other_tenants: bool,
+    #[serde(skip)]
+    shared_labels: Option<&'a Arc<EventLabels>>,
 }
 
 /// What has happened to a message for one recipient.
@@ -70,7 +82,34 @@ struct RecipientStatus<'a> {
     detail: String,
     /// The recipient's events, oldest first.
     #[schemars(schema_with = "events_schema")]
+    events: EventList<'a>,
+}
+
+/// Events that are serialized with a placeholder for `shared_labels`.
+#[derive(Debug)]
+struct EventList<'a> {
     events: &'a [Event],
+    shared_labels: Option<&'a Arc<EventLabels>>,
+}
+
+impl Serialize for EventList<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let events = self.events.iter().cloned().map(|mut event| {
+            if self.shared_labels.is_some() && event.labels.as_ref() == self.shared_labels {
+                event.labels = Some(PLACEHOLDER_LABELS.clone());
+            }
+            event
+        });
+        serializer.collect_seq(events)
+    }
+}
+
+/// Returns the adjacent fields in which an event's JSON has these labels.
+fn label_fields(labels: &EventLabels) -> Bytes {
+    let options = SendOptionsJson::new(Some(labels), 0, "");
+    let object = Bytes::from(serde_json::to_vec(&options).expect("labels are valid JSON"));
+    let start = memchr::memmem::find(&object, b"\"subject\":");
+    object.slice(start.expect("the subject is the first label")..object.len() - 1)
 }
 
 fn events_schema(_: &mut SchemaGenerator) -> Schema {
@@ -96,12 +135,17 @@ impl<'a> MessageStatus<'a> {
             return None;
         }
         let labels = timeline.labels.as_deref();
+        let shared_labels = timeline.labels.as_ref();
+        let shared_labels = shared_labels.filter(|it| it.bytes() > COPIED_LABEL_BYTES_MAX);
         let traces = timeline.recipient_traces();
         let recipients = traces.into_iter().map(|trace| RecipientStatus {
             address: trace.address,
             status: trace.status,
             detail: trace.verdict,
-            events: trace.events,
+            events: EventList {
+                events: trace.events,
+                shared_labels,
+            },
         });
         Some(MessageStatus {
             id: id.to_string(),
@@ -113,12 +157,19 @@ impl<'a> MessageStatus<'a> {
             recipients: recipients.collect(),
             incomplete: timeline.is_partial(),
             other_tenants: timeline.other_tenants,
+            shared_labels,
         })
     }
 
-    /// Renders the response.
-    pub fn respond(&self) -> Response<Bytes> {
-        json::response(StatusCode::OK, self)
+    /// Renders the response. Each event repeats the message's labels, but they are in memory once.
+    pub fn respond(&self) -> Response<SharedPieces> {
+        json::response(StatusCode::OK, self).map(|text| match self.shared_labels {
+            Some(labels) => {
+                let placeholder = label_fields(&PLACEHOLDER_LABELS);
+                SharedPieces::replace(text, &placeholder, &label_fields(labels))
+            }
+            None => text.into(),
+        })
     }
 }
 

@@ -311,7 +311,8 @@ fn a_status_has_the_labels_and_events_of_the_timeline() {
     };
     assert!(MessageStatus::new(id, &Timeline::new(id, Vec::new(), 10)).is_none());
     let timeline = Timeline::new(id, vec![event.clone()], 10);
-    let status = body_of(&MessageStatus::new(id, &timeline).unwrap().respond());
+    let response = MessageStatus::new(id, &timeline).unwrap().respond();
+    let status = body_of(&response.map(|text| text.pieces.concat().into()));
     assert_eq!(status["state"], "finished");
     assert_eq!(status["tags"], json!(["receipt"]));
     assert_eq!(status["metadata"], json!({"order": "17"}));
@@ -321,6 +322,28 @@ fn a_status_has_the_labels_and_events_of_the_timeline() {
     assert_eq!(message_id(&uri(&format!("/v1/messages/{id}"))), Ok(id));
     let error = message_id(&uri("/v1/messages/17")).unwrap_err();
     assert_eq!(error.kind, ErrorKind::NotFound);
+}
+
+#[test]
+fn a_status_holds_the_labels_of_its_events_only_once() {
+    let (id, cart) = (Ulid::from_parts(1000, 7), "\"".repeat(8000));
+    let labels = events::EventLabels::new(["receipt"], [("subject", &*cart)], "Hi");
+    let labels = Some(std::sync::Arc::new(labels));
+    let events = Vec::from_iter((0..50).map(|number| Event {
+        message: id,
+        kind: events::EventKind::Delivered,
+        recipient: format!("{number:02}@example.org").into(),
+        labels: labels.clone().filter(|_| number != 7),
+        ..Event::default()
+    }));
+    let timeline = Timeline::new(id, events.clone(), 100);
+    let response = MessageStatus::new(id, &timeline).unwrap().respond();
+    assert!(response.body().memory_bytes < 2 * 16_000 + 50 * 1000);
+    let status = body_of(&response.map(|text| text.pieces.concat().into()));
+    assert_eq!(status["metadata"]["subject"], cart);
+    for (number, event) in events.iter().enumerate() {
+        assert_eq!(status["recipients"][number]["events"], json!([event]));
+    }
 }
 
 #[test]

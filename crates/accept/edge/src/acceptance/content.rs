@@ -27,7 +27,7 @@ impl MailClient {
         mut envelope: Envelope,
         helo: &str,
         protocol: ReceivedProtocol,
-        appender: QueueAppender,
+        mut appender: QueueAppender,
         bytes_max: u64,
     ) -> Result<(), MessageRefusal> {
         let refuse = |reply| MessageRefusal::new(reply, RefusedPart::Message);
@@ -68,6 +68,7 @@ impl MailClient {
             server_name: self.hostname.clone(),
             is_submitter: transaction.is_submission || self.is_local(),
         };
+        appender.owner = self.owner_of(transaction);
         let mut incoming = appender.begin_message(envelope.into(), client, bytes_max);
         if let Some(send_at_ms) = transaction.requested_options.send_at_ms {
             incoming.set_default_date(send_at_ms);

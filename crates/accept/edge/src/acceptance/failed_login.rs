@@ -76,7 +76,8 @@ impl MailClient {
         self.node.draining.run_until_cancelled(delay).await;
     }
 
-    fn source_for_limits(&self) -> Option<IpAddr> {
+    /// Returns the address or network that limits count the client as, if it is known.
+    pub fn source_for_limits(&self) -> Option<IpAddr> {
         let address = self.peer.address_for_limits(self.node.address_source());
         address.map(permit::source)
     }

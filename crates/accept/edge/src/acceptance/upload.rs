@@ -17,9 +17,8 @@ use super::{
     MailClient, MailTransaction, MessageOutcome, MessageRefusal, RefusedPart, SendOptions,
 };
 use crate::append::{CHUNK_BYTES_MAX, IncomingMessage, QueueAppender};
-use crate::buffer_budget::BufferBudget;
-use crate::memory::MemoryBudget;
 use crate::quota::QuotaReservation;
+use crate::shares::MemoryBudget;
 
 /// How long each call to the queue waits for a leader. It covers many elections, and ends before
 /// the 30 s after which common HTTP clients and proxies give up.
@@ -66,7 +65,9 @@ impl MailClient {
         content: &[Bytes],
         request_digest: [u8; 32],
     ) -> MessageOutcome {
-        let mut upload = match self.begin_reserved(submission, total_bytes(content)).await {
+        let (appender, milters) = (self.unlimited_appender(), TransactionMilters::NotStarted);
+        let begun = self.begin(submission, appender, total_bytes(content), milters);
+        let mut upload = match begun.await {
             Ok(upload) => upload,
             Err(refusal) => return MessageOutcome::Refused(refusal),
         };
@@ -86,11 +87,15 @@ impl MailClient {
         CHUNK_COPIES_MAX * content_bytes.min(CHUNK_BYTES_MAX) + whole_copy
     }
 
-    /// Checks the envelope of a streamed message of unknown size. The upload reserves its own
-    /// memory, so the caller must hold no reservation.
-    pub async fn begin_upload(&self, submission: Submission) -> Result<Upload<'_>, MessageRefusal> {
+    /// Checks the envelope of a streamed message of at least `known_bytes` bytes. The upload reserves
+    /// memory as its content arrives.
+    pub async fn begin_upload(
+        &self,
+        submission: Submission,
+        known_bytes: u64,
+    ) -> Result<Upload<'_>, MessageRefusal> {
         let (appender, milters) = (self.node.appender.clone(), TransactionMilters::NotStarted);
-        self.begin(submission, appender, 0, milters).await
+        self.begin(submission, appender, known_bytes, milters).await
     }
 
     /// Starts checking the messages of one request. Drop the result before sending them, or their
@@ -102,24 +107,10 @@ impl MailClient {
         }
     }
 
-    /// Checks the envelope of a message of `content_bytes` bytes. The upload reserves no memory,
-    /// so the caller's reservation must include [`MailClient::send_memory_bytes`].
-    pub async fn begin_reserved(
-        &self,
-        submission: Submission,
-        content_bytes: u64,
-    ) -> Result<Upload<'_>, MessageRefusal> {
-        let (appender, milters) = (self.unlimited_appender(), TransactionMilters::NotStarted);
-        self.begin(submission, appender, content_bytes, milters)
-            .await
-    }
-
     /// Returns an appender that reserves no memory.
     fn unlimited_appender(&self) -> QueueAppender {
-        let unlimited = MemoryBudget::new(usize::MAX);
         QueueAppender {
-            buffer_budget: BufferBudget::new(&unlimited),
-            memory: unlimited,
+            memory: MemoryBudget::UNCOUNTED,
             ..self.node.appender.clone()
         }
     }
@@ -169,6 +160,8 @@ impl MailClient {
             self.add_recipient(&mut transaction, &recipient, &no_dsn, helo, nothing)
                 .await?;
             envelope.recipients.push(recipient);
+            // Recipient checks seldom wait, and a thousand must not hold up other connections.
+            tokio::task::coop::consume_budget().await;
         }
         let protocol = ReceivedProtocol {
             http: true,
@@ -291,6 +284,21 @@ impl DryRun<'_> {
     /// quota covers it together with those checked before. Milters do not run, and the body is not
     /// read. Like [`MailClient::send`], this reserves no memory.
     pub async fn check(
+        &mut self,
+        submission: Submission,
+        content: &[Bytes],
+    ) -> Result<(), MessageRefusal> {
+        let client = self.client;
+        let check = pin!(async {
+            // Checks seldom wait, and a thousand of them must not hold up other connections.
+            tokio::task::yield_now().await;
+            self.check_now(submission, content).await
+        });
+        let windows = &client.node.appender.windows;
+        windows.check(&client.owner(), check).await
+    }
+
+    async fn check_now(
         &mut self,
         submission: Submission,
         content: &[Bytes],

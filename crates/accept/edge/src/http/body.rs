@@ -1,16 +1,18 @@
-//! Reads a request body within its size limit, its memory reservation and a minimum rate.
+//! Reads a request body within its size limit, a minimum rate and the memory budget.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind};
 use aws_lc_rs::digest;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Body;
 
-use super::budget::{RequestBudget, RequestReservation};
+use super::waits;
+use crate::acceptance::MailClient;
+use crate::shares::{MemoryReservation, MemoryUse, Owner};
 
 /// How long a client may send nothing in the middle of a body.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,13 +20,13 @@ const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const RATE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Minimum average rate of a body, in bytes per second. Below any link that an application uses.
 const BYTES_PER_SECOND_MIN: u64 = 8 << 10;
-/// Minimum average rate while other requests wait for the memory that this one holds.
-const CONTENDED_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Interval between rate checks while no data arrives.
 const RATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The sizes, in bytes, for which a body of unknown length reserves memory in turn, before it
-/// reserves for the largest body allowed.
-const UNKNOWN_LENGTH_STEPS: [u64; 2] = [16 << 10, 256 << 10];
+/// Bytes of a body that are not charged to the memory budget, being less than the connection's own
+/// buffer. Most requests thus never wait for those that are still arriving.
+const UNCOUNTED_BYTES: usize = 16 << 10;
+/// Bytes of a body after which other connections get their turn. Hashing them takes about 0.5 ms.
+const BYTES_PER_TURN: u64 = 256 << 10;
 
 /// The body of one request.
 pub(super) struct RequestBody {
@@ -37,7 +39,6 @@ pub(super) struct RequestBody {
     waited: Duration,
     is_complete: bool,
     hasher: Option<digest::Context>,
-    reservation: Option<RequestReservation>,
 }
 
 impl RequestBody {
@@ -54,7 +55,6 @@ impl RequestBody {
             waited: Duration::ZERO,
             is_complete: false,
             hasher: None,
-            reservation: None,
         }
     }
 
@@ -93,64 +93,46 @@ impl RequestBody {
         sha256
     }
 
-    /// Replaces the request's memory reservation with one of `bytes`.
-    pub async fn reserve(
-        &mut self,
-        budget: &RequestBudget,
-        tenant: &str,
-        bytes: usize,
-    ) -> Result<(), ApiError> {
-        // Release the reservation before waiting, to avoid a deadlock.
-        self.release_memory();
-        let reservation = budget.reserve(tenant, bytes).await.ok_or_else(|| {
-            let text = "the edge node has no memory for this request; try again later";
-            ApiError::new(ErrorKind::Unavailable, text)
-        })?;
-        self.reservation = Some(reservation);
-        Ok(())
-    }
-
-    /// Gives back all but `bytes` of the reservation.
-    pub fn shrink_memory(&mut self, bytes: usize) {
-        if let Some(reservation) = &mut self.reservation {
-            reservation.shrink(bytes);
-        }
-    }
-
-    pub fn release_memory(&mut self) {
-        self.reservation = None;
-    }
-
-    /// Reads the whole body. `memory_for` returns the bytes of memory that it takes to process a
-    /// body of a given size. They are reserved first, and stay reserved.
+    /// Reads the whole body. See [`RequestBody::read_until`].
     pub async fn read_to_end(
         &mut self,
-        budget: &RequestBudget,
-        tenant: &str,
-        memory_for: impl Fn(u64) -> usize,
-    ) -> Result<Bytes, ApiError> {
-        let mut covered = self.size_to_reserve_for();
-        self.reserve(budget, tenant, memory_for(covered)).await?;
-        let mut buffer = BytesMut::new();
-        while let Some(piece) = self.next_piece().await? {
-            if buffer.is_empty() && self.is_complete() {
-                return Ok(piece);
-            }
-            if self.received_bytes > covered {
-                covered = self.size_to_reserve_for();
-                self.reserve(budget, tenant, memory_for(covered)).await?;
-            }
-            buffer.reserve(covered as usize - buffer.len());
-            buffer.extend_from_slice(&piece);
-        }
-        Ok(buffer.freeze())
+        client: &MailClient,
+        owner: &Owner,
+    ) -> Result<(Bytes, MemoryReservation), ApiError> {
+        self.read_until(client, owner, |_| false).await
     }
 
-    fn size_to_reserve_for(&self) -> u64 {
-        let mut steps = UNKNOWN_LENGTH_STEPS.into_iter();
-        let step = steps.find(|step| *step >= self.received_bytes);
-        let expected = self.declared_bytes.or(step).unwrap_or(self.bytes_max);
-        expected.min(self.bytes_max)
+    /// Reads until what has arrived `is_enough`, or the body ends. Returns it with its memory, which
+    /// was reserved from the share of `owner` as it arrived.
+    pub async fn read_until(
+        &mut self,
+        client: &MailClient,
+        owner: &Owner,
+        mut is_enough: impl FnMut(&[u8]) -> bool,
+    ) -> Result<(Bytes, MemoryReservation), ApiError> {
+        let budget = &client.node.appender.memory;
+        let mut memory = budget.empty_reservation(owner, MemoryUse::Body);
+        memory.expect_bytes(self.declared_bytes.unwrap_or(0) as usize);
+        let mut buffer = Vec::new();
+        while let Some(piece) = self.next_piece().await? {
+            if buffer.is_empty() && (self.is_complete() || is_enough(&piece)) {
+                return Ok((piece, memory));
+            }
+            let bytes = buffer.len() + piece.len();
+            if bytes > UNCOUNTED_BYTES {
+                waits::reserve(client, &mut memory, bytes).await?;
+            }
+            if bytes > buffer.capacity() {
+                let bytes_max = self.declared_bytes.unwrap_or(self.bytes_max);
+                let capacity = bytes_max.min(2 * bytes as u64) as usize;
+                buffer.reserve_exact(capacity - buffer.len());
+            }
+            buffer.extend_from_slice(&piece);
+            if is_enough(&buffer) {
+                break;
+            }
+        }
+        Ok((buffer.into(), memory))
     }
 
     /// Returns the next piece of the body, or `None` at its end.
@@ -175,7 +157,11 @@ impl RequestBody {
             let Ok(piece) = frame.into_data() else {
                 continue;
             };
+            let turns = self.received_bytes / BYTES_PER_TURN;
             self.received_bytes += piece.len() as u64;
+            if self.received_bytes / BYTES_PER_TURN > turns {
+                tokio::task::yield_now().await;
+            }
             self.check_size(self.received_bytes)?;
             if let Some(hasher) = &mut self.hasher {
                 hasher.update(&piece);
@@ -203,10 +189,8 @@ impl RequestBody {
     }
 
     fn check_rate(&self, idle: Duration) -> Result<(), ApiError> {
-        let reservation = self.reservation.as_ref();
-        let is_contended = reservation.is_some_and(RequestReservation::is_contended);
-        let allowed = time_allowed_for(self.received_bytes, is_contended);
-        if idle <= BODY_IDLE_TIMEOUT && self.waited <= allowed {
+        let earned = Duration::from_secs(self.received_bytes / BYTES_PER_SECOND_MIN);
+        if idle <= BODY_IDLE_TIMEOUT && self.waited <= RATE_GRACE_PERIOD + earned {
             return Ok(());
         }
         let text = format!(
@@ -219,37 +203,20 @@ impl RequestBody {
     }
 }
 
-/// Returns how long a client may take to send `bytes` of a body.
-fn time_allowed_for(bytes: u64, is_contended: bool) -> Duration {
-    let rate = if is_contended {
-        CONTENDED_BYTES_PER_SECOND_MIN
-    } else {
-        BYTES_PER_SECOND_MIN
-    };
-    RATE_GRACE_PERIOD + Duration::from_secs(bytes / rate)
-}
-
 #[cfg(test)]
 mod tests {
-    use futures::poll;
     use http_body_util::Full;
 
     use super::*;
-    use crate::config::BODY_BYTES_MAX;
-    use crate::memory::MemoryBudget;
 
-    #[tokio::test]
-    async fn slow_body_is_aborted_sooner_while_another_tenant_waits() {
-        let budget = RequestBudget::new(&MemoryBudget::new(BODY_BYTES_MAX));
+    #[test]
+    fn a_body_fails_only_below_the_minimum_rate_or_after_a_long_silence() {
         let mut body = RequestBody::new(Full::new(Bytes::from_static(b"rest")));
-        body.reserve(&budget, "a", BODY_BYTES_MAX).await.unwrap();
-        (body.received_bytes, body.waited) = (2 << 20, Duration::from_secs(20));
+        (body.received_bytes, body.waited) = (800 << 10, Duration::from_secs(110));
         assert!(body.check_rate(Duration::ZERO).is_ok());
         assert!(body.check_rate(2 * BODY_IDLE_TIMEOUT).is_err());
-
-        let mut other = Box::pin(budget.reserve("b", BODY_BYTES_MAX));
-        assert!(poll!(&mut other).is_pending());
-        let error = body.next_piece().await.unwrap_err();
+        body.waited += Duration::from_secs(1);
+        let error = body.check_rate(Duration::ZERO).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Timeout);
     }
 }

@@ -2,10 +2,10 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::Request;
-use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -14,14 +14,15 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::either::Either;
 
 use super::body::RequestBody;
 use super::request::{close_after, respond};
 use super::state::HttpState;
 use crate::acceptance::MailClient;
 use crate::client::PeerInfo;
-use crate::tls::{NegotiatedTls, TlsSocket};
+use crate::permit::SessionPermit;
+use crate::tls::NegotiatedTls;
+use crate::transport::{SharedTransport, Transport};
 
 /// How long a client has to read a response and send the header of its next request. Above the 60
 /// seconds for which proxies commonly keep an idle connection, so that they close it first.
@@ -51,17 +52,19 @@ struct ConnectionActivity {
 /// drains. A request in progress always gets its response.
 pub(crate) async fn serve_connection(
     state: &HttpState,
-    mut socket: Either<TcpStream, TlsSocket>,
+    transport: Transport,
     tls: Option<NegotiatedTls>,
     peer: PeerInfo,
+    permit: Arc<SessionPermit>,
 ) {
-    let node = &state.node;
+    let (node, mut socket) = (&state.node, SharedTransport::new(transport));
     let activity = Mutex::new(ConnectionActivity {
         idle_since: Some(Instant::now()),
         has_unread_body: false,
     });
     let service = service_fn(|request: Request<Incoming>| {
-        let client = MailClient::new(node.clone(), peer.clone(), tls.clone());
+        let mut client = MailClient::new(node.clone(), peer.clone(), tls.clone());
+        (client.permit, client.transport) = (Some(permit.clone()), Some(socket.clone()));
         let activity = &activity;
         async move {
             activity.lock().idle_since = None;
@@ -76,7 +79,7 @@ pub(crate) async fn serve_connection(
                 idle_since: Some(Instant::now()),
                 has_unread_body: !body.is_complete(),
             };
-            Ok::<_, Infallible>(response.map(Full::new))
+            Ok::<_, Infallible>(response)
         }
     });
     {
@@ -86,7 +89,7 @@ pub(crate) async fn serve_connection(
             // `IDLE_TIMEOUT` covers the header, without a timer for each request.
             .header_read_timeout(None)
             .max_buf_size(REQUEST_HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(&mut socket), service);
+            .serve_connection(TokioIo::new(socket.clone()), service);
         let mut connection = pin!(connection);
         let mut draining = pin!(node.draining.cancelled());
         let mut idle_check = pin!(sleep(IDLE_TIMEOUT));

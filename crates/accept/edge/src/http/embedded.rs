@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::body::RequestBody;
 use super::request::{dialect_of, new_request_id, respond};
+use super::response::ResponseBody;
 use super::state::HttpState;
 use crate::acceptance::MailClient;
 use crate::client::{PeerAddressOrigin, PeerInfo};
@@ -32,7 +33,7 @@ impl HttpApi {
         request: Request<B>,
         client: SocketAddr,
         listener: SocketAddr,
-    ) -> Response<Bytes>
+    ) -> Response<ResponseBody>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: std::error::Error + Send + Sync + 'static,
@@ -55,7 +56,9 @@ impl HttpApi {
             let text = "the edge node shut down during the request, which may have taken effect";
             ApiError::new(ErrorKind::OutcomeUnknown, text)
         };
-        dialect.render_error(&error, new_request_id())
+        dialect
+            .render_error(&error, new_request_id())
+            .map(Into::into)
     }
 
     fn spawn(
@@ -63,7 +66,7 @@ impl HttpApi {
         peer: PeerInfo,
         head: http::request::Parts,
         mut body: RequestBody,
-    ) -> oneshot::Receiver<Response<Bytes>> {
+    ) -> oneshot::Receiver<Response<ResponseBody>> {
         let (sender, receiver) = oneshot::channel();
         let state = self.state.clone();
         self.sessions.spawn(async move {

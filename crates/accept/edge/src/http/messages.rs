@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use api::json::SharedPieces;
 use api::native::{self, Cancellation, MessageStatus, RecipientOutcome};
 use api::{ApiError, ErrorKind};
 use bytes::Bytes;
@@ -27,11 +28,14 @@ const CANCEL_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn look_up(
     queue: &TenantQueue<'_>,
     uri: &Uri,
-) -> Result<Response<Bytes>, ApiError> {
+) -> Result<Response<SharedPieces>, ApiError> {
     let id = native::message_id(uri)?;
     let timeline = find(queue, id).await?;
-    let status = MessageStatus::new(id, &timeline);
-    Ok(status.ok_or_else(|| not_found(id))?.respond())
+    let response = queue.render(move || {
+        let status = MessageStatus::new(id, &timeline);
+        Ok(status.ok_or_else(|| not_found(id))?.respond())
+    });
+    response.await
 }
 
 /// Drops the message for the recipients that still wait, and reports what became of each recipient.

@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use api::{ApiError, Dialect, Route};
-use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Response, header};
 use message::Ulid;
@@ -11,11 +10,13 @@ use util::clock::unix_ms;
 
 use super::body::RequestBody;
 use super::credentials::{self, tenant_of};
+use super::response::ResponseBody;
 use super::send::SendHandler;
 use super::state::HttpState;
 use super::tenant_queue::TenantQueue;
-use super::{messages, suppressions, unsubscribe};
+use super::{messages, suppressions, unsubscribe, waits};
 use crate::acceptance::MailClient;
+use crate::shares::Owner;
 
 /// Returns the response to a request. The body may be left unread.
 pub(super) async fn respond(
@@ -23,9 +24,11 @@ pub(super) async fn respond(
     mut client: MailClient,
     head: &Parts,
     body: &mut RequestBody,
-) -> Response<Bytes> {
+) -> Response<ResponseBody> {
     if let Some(token) = head.uri.path().strip_prefix(suppression::UNSUBSCRIBE_PATH) {
-        return Box::pin(unsubscribe::respond(state, head, token, body)).await;
+        credentials::identify_client(&mut client, &head.headers);
+        let page = Box::pin(unsubscribe::respond(state, &client, head, token, body));
+        return page.await.map(Into::into);
     }
     let dialect = dialect_of(head);
     if otel::is_enabled() {
@@ -34,10 +37,13 @@ pub(super) async fn respond(
     }
     let may_send_key = credentials::identify_client(&mut client, &head.headers);
     let result = dispatch(state, &mut client, may_send_key, head, body).await;
-    body.release_memory();
     let response = result.unwrap_or_else(|error| {
         let request_id = new_request_id();
-        let mut response = dialect.render_error(&error, request_id);
+        let mut response = dialect.render_error(&error, request_id).map(Into::into);
+        if error == too_many_connections() {
+            close_after(&mut response);
+            return response;
+        }
         // A client without a valid key must neither keep its connection nor fill the log.
         if client.account.is_none() && !state.node.config.accept_any_login {
             close_after(&mut response);
@@ -71,7 +77,7 @@ pub(super) async fn respond(
 }
 
 /// Makes the response the last one of its connection.
-pub(super) fn close_after(response: &mut Response<Bytes>) {
+pub(super) fn close_after<B>(response: &mut Response<B>) {
     let close = HeaderValue::from_static("close");
     response.headers_mut().insert(header::CONNECTION, close);
 }
@@ -86,24 +92,32 @@ pub(super) fn new_request_id() -> Ulid {
     Ulid::from_parts(unix_ms(), rand::random())
 }
 
+fn too_many_connections() -> ApiError {
+    waits::busy("this account or its tenant has too many open connections; use fewer")
+}
+
 async fn dispatch(
     state: &HttpState,
     client: &mut MailClient,
     may_send_key: bool,
     head: &Parts,
     body: &mut RequestBody,
-) -> Result<Response<Bytes>, ApiError> {
+) -> Result<Response<ResponseBody>, ApiError> {
     let route = api::route(&head.method, head.uri.path())?;
     let mut signature = None;
     if !matches!(route, Route::OpenApi) {
         let dialect = dialect_of(head);
         signature = credentials::authenticate(client, may_send_key, dialect, head).await?;
+        let signer = signature.as_ref().map(|it| Owner::from(&*it.account));
+        if !client.charge_connection_to(&signer.unwrap_or_else(|| client.owner())) {
+            return Err(too_many_connections());
+        }
     }
     let handler = SendHandler { state, head };
     let (uri, tenant) = (&head.uri, tenant_of(client));
     // Box the futures of the rarer routes, to keep the one of every request small.
     match route {
-        Route::OpenApi => Ok(api::native::openapi_response()),
+        Route::OpenApi => Ok(api::native::openapi_response().map(Into::into)),
         Route::Send(endpoint) => handler.send(client, endpoint, signature, body).await,
         Route::SendRaw => Box::pin(handler.send_raw(client, body)).await,
         Route::GetMessage => {
@@ -125,8 +139,7 @@ async fn dispatch(
         Route::PutSuppression => {
             let queue = TenantQueue::new(state, client, &tenant)?;
             body.limit_to(api::limits::SMALL_BODY_BYTES_MAX)?;
-            let memory_for = |bytes| api::limits::memory_bytes(bytes) as usize;
-            let json = Box::pin(body.read_to_end(&state.budget, &tenant, memory_for)).await?;
+            let (json, _) = Box::pin(body.read_to_end(client, &client.owner())).await?;
             Box::pin(queue.run(suppressions::put(&queue, head, &json))).await
         }
         Route::DeleteSuppression => {

@@ -9,24 +9,26 @@ use api::{
     SendRequest, limits,
 };
 use aws_lc_rs::digest;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::Response;
 use http::request::Parts;
-use message::limits::HEADER_BYTES_MAX;
 use message::{Mailbox, ReversePath};
 use util::clock::unix_ms;
 
 use super::body::RequestBody;
-use super::credentials::{UnverifiedSignature, tenant_of};
+use super::credentials::UnverifiedSignature;
 use super::outcome::{key_conflict, outcome_to_result, refusal_to_error};
 use super::request::new_request_id;
+use super::response::ResponseBody;
 use super::state::HttpState;
+use super::waits;
 use crate::acceptance::{IdempotencyKey, MailClient, RequestKeyState, SendOptions, Submission};
+use crate::shares::{MemoryReservation, MemoryUse, Owner};
 
-/// Larger bodies are parsed on a blocking thread, so that other connections do not wait. Parsing
-/// this much takes about a millisecond.
-const INLINE_PARSE_BYTES_MAX: usize = 512 << 10;
+/// Larger requests are parsed on a worker thread, so that other connections do not wait. Parsing
+/// this much takes about a millisecond if it is all addresses.
+const INLINE_PARSE_BYTES_MAX: usize = 64 << 10;
 /// Maximum messages of a batch that are appended at once. They share a commit, and leave room for
 /// other clients in the queue client's batches of 32.
 const CONCURRENT_MESSAGES_MAX: usize = 16;
@@ -53,7 +55,7 @@ impl SendHandler<'_> {
         endpoint: SendEndpoint,
         signature: Option<UnverifiedSignature<'_>>,
         body: &mut RequestBody,
-    ) -> Result<Response<Bytes>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         let key = self.idempotency_key()?;
         body.limit_to(limits::body_bytes_max(client.node.settings().message_size))?;
         // A raw message in a request to SES can have a key in its header.
@@ -62,38 +64,21 @@ impl SendHandler<'_> {
         if key.is_some() || signature.is_some() || may_be_raw {
             body.start_hashing();
         }
-        let signed_by = signature.as_ref().map(|it| it.account.tenant.clone());
-        let tenant = signed_by.unwrap_or_else(|| tenant_of(client));
-        let budget = &self.state.budget;
-        let memory_for = |bytes| memory_bytes(client, bytes);
-        let text = body.read_to_end(budget, &tenant, memory_for).await?;
+        let signer = signature.as_ref().map(|it| Owner::from(&*it.account));
+        let owner = signer.unwrap_or_else(|| client.owner());
+        let (text, text_memory) = body.read_to_end(client, &owner).await?;
         let sha256 = body.take_sha256();
         if let Some(signature) = signature {
             if let Err(error) = signature.verify(self.head, &sha256) {
                 // Hold no memory during the delay.
-                drop(text);
-                body.release_memory();
+                drop((text, text_memory));
                 return Err(signature.refuse(client, error).await);
             }
             signature.log_in(client);
         }
         let body_bytes = text.len();
-        let mut request = self.parse(endpoint, &text).await?;
-        // Each of many messages has its own copy of the header fields that they inherit, so a short
-        // body can need more than was reserved. Wait for that without holding the copies.
-        let copied_bytes = unshared_bytes(&request);
-        if copied_bytes > limits::memory_bytes(body_bytes as u64) as usize {
-            drop(request);
-            let bytes = memory_bytes(client, body_bytes as u64) + copied_bytes;
-            body.reserve(budget, &tenant, bytes).await?;
-            request = self.parse(endpoint, &text).await?;
-        }
-        drop(text);
-        // Milters and the queue can take seconds, so give back what only parsing needed. Sizes
-        // count shared content repeatedly, but no encoding doubles the body.
-        let sizes = request.messages.iter().flatten().map(Outgoing::size);
-        let content_bytes = (sizes.sum::<u64>() as usize).min(2 * body_bytes);
-        body.shrink_memory(content_bytes + copied_bytes + client.send_memory_bytes(body_bytes));
+        let (request, _memory) = self.parse_within_budget(client, endpoint, text).await?;
+        drop(text_memory);
 
         let identity = self.identity(key, &sha256);
         if request.dry_run || request.mode == SendMode::AllCheckedFirst {
@@ -106,7 +91,8 @@ impl SendHandler<'_> {
             }
             _ => Box::pin(send_batch(client, &request, &identity, body_bytes)).await?,
         };
-        Ok(request.endpoint.respond(&results, new_request_id()))
+        let response = request.endpoint.respond(&results, new_request_id());
+        Ok(response.map(Into::into))
     }
 
     /// Handles a MIME message, which is streamed to the queue.
@@ -114,58 +100,86 @@ impl SendHandler<'_> {
         &self,
         client: &MailClient,
         body: &mut RequestBody,
-    ) -> Result<Response<Bytes>, ApiError> {
+    ) -> Result<Response<ResponseBody>, ApiError> {
         let key = self.idempotency_key()?;
         let domain = |sender: Option<&Mailbox>| client.default_domain(sender);
         let envelope = RawEnvelope::from_request(&self.head.uri, &self.head.headers, &domain)?;
         body.limit_to(client.node.settings().message_size)?;
         // The message's header can have a key too.
         body.start_hashing();
-        let (bytes, tenant) = (raw_memory_bytes(client, body), tenant_of(client));
-        body.reserve(&self.state.budget, &tenant, bytes).await?;
-        let start = read_start(&envelope, body).await?;
+        let (start, start_memory) = read_start(client, &envelope, body).await?;
         let mut outgoing = Outgoing::from_raw_with_default_domain(start, envelope, &domain)?;
         let start = std::mem::take(&mut outgoing.content);
         let refused = |refusal| refusal_to_error(refusal, &outgoing);
         let submission = submission(&outgoing, key.clone(), RequestKeyState::Unchecked);
-        let upload = if let Some(bytes) = body.declared_bytes() {
-            client.begin_reserved(submission, bytes).await
-        } else {
-            let upload = client.begin_upload(submission).await;
-            // From here on, the upload reserves memory chunk by chunk.
-            body.release_memory();
-            upload
-        };
-        let mut upload = upload.map_err(refused)?;
+        let upload = client.begin_upload(submission, body.declared_bytes().unwrap_or(0));
+        let mut upload = upload.await.map_err(refused)?;
         for piece in start {
-            upload.push(piece).await.map_err(refused)?;
+            let pushed = waits::while_connected(client, upload.push(piece));
+            pushed.await?.map_err(refused)?;
         }
+        drop(start_memory);
         while let Some(piece) = upload.wait_for(body.next_piece()).await? {
             if !upload.may_have_key() {
                 body.stop_hashing();
             }
-            upload.push(piece).await.map_err(refused)?;
+            let pushed = waits::while_connected(client, upload.push(piece));
+            pushed.await?.map_err(refused)?;
         }
         let identity = self.identity(key, &body.take_sha256());
         let result = outcome_to_result(upload.finish(identity.digest).await, &outgoing);
-        Ok(SendEndpoint::Message.respond(&[result], new_request_id()))
+        let response = SendEndpoint::Message.respond(&[result], new_request_id());
+        Ok(response.map(Into::into))
     }
 
-    async fn parse(&self, endpoint: SendEndpoint, text: &Bytes) -> Result<SendRequest, ApiError> {
+    /// Parses a body. Returns the request with the memory that it needs until it is queued.
+    async fn parse_within_budget(
+        &self,
+        client: &MailClient,
+        endpoint: SendEndpoint,
+        text: Bytes,
+    ) -> Result<(SendRequest, MemoryReservation), ApiError> {
+        let (body_bytes, inherited_bytes) = (text.len(), endpoint.inherited_bytes_max(&text));
+        let send_bytes = client.send_memory_bytes(body_bytes);
+        let parse_bytes = limits::memory_bytes(body_bytes as u64) as usize + inherited_bytes;
+        let is_long = body_bytes + inherited_bytes > INLINE_PARSE_BYTES_MAX;
+        let budget = &client.node.appender.memory;
+        let mut memory = budget.empty_reservation(&client.owner(), MemoryUse::Request);
+        waits::reserve(client, &mut memory, parse_bytes + send_bytes).await?;
+        let mut request = self.parse(client, endpoint, &text, is_long).await?;
+        // Many short recipients can need more than was reserved. Wait for that without holding them.
+        let copied_bytes = unshared_bytes(&request);
+        if copied_bytes > parse_bytes {
+            drop(request);
+            memory.release();
+            waits::reserve(client, &mut memory, parse_bytes + send_bytes + copied_bytes).await?;
+            request = self.parse(client, endpoint, &text, is_long).await?;
+        }
+        // Milters and the queue can take seconds, so give back what only parsing needed. Sizes
+        // count shared content repeatedly, but no encoding doubles the body.
+        let sizes = request.messages.iter().flatten().map(Outgoing::size);
+        let content_bytes = (sizes.sum::<u64>() as usize).min(2 * body_bytes);
+        memory.shrink(content_bytes + copied_bytes + send_bytes);
+        Ok((request, memory))
+    }
+
+    async fn parse(
+        &self,
+        client: &MailClient,
+        endpoint: SendEndpoint,
+        text: &Bytes,
+        is_long: bool,
+    ) -> Result<SendRequest, ApiError> {
         let context = Context {
             now_ms: unix_ms(),
             random: rand::random(),
         };
-        if text.len() <= INLINE_PARSE_BYTES_MAX {
+        if !is_long {
             return endpoint.parse(&self.head.headers, text, &context);
         }
         let (headers, text) = (self.head.headers.clone(), text.clone());
-        let parsed = tokio::task::spawn_blocking(move || endpoint.parse(&headers, &text, &context));
-        parsed.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "internal error: failed to parse an HTTP request");
-            let text = "internal error; nothing was queued, and the edge node's log has the cause";
-            Err(ApiError::new(ErrorKind::Unavailable, text))
-        })
+        let parse = move || endpoint.parse(&headers, &text, &context);
+        Box::pin(waits::run_on_worker(self.state, client, parse)).await
     }
 
     /// Returns the key of the Idempotency-Key field, or else the ID that the AWS SDKs send with
@@ -203,33 +217,21 @@ impl RequestIdentity {
 }
 
 /// Reads as much of a raw message as it takes to complete its envelope.
-async fn read_start(envelope: &RawEnvelope, body: &mut RequestBody) -> Result<Bytes, ApiError> {
-    let (mut start, mut scanned) = (BytesMut::new(), 0);
-    while let Some(piece) = body.next_piece().await? {
-        start.extend_from_slice(&piece);
-        // `is_ready` scans from the beginning. Ask at each doubling, to keep the work linear.
-        if start.len() >= 2 * scanned {
-            if envelope.is_ready(&start) {
-                break;
-            }
+async fn read_start(
+    client: &MailClient,
+    envelope: &RawEnvelope,
+    body: &mut RequestBody,
+) -> Result<(Bytes, MemoryReservation), ApiError> {
+    let mut scanned = 0;
+    // `is_ready` scans from the beginning. Ask at each doubling, to keep the work linear.
+    let is_enough = |start: &[u8]| {
+        let has_doubled = start.len() >= 2 * scanned;
+        if has_doubled {
             scanned = start.len();
         }
-    }
-    Ok(start.freeze())
-}
-
-/// Returns the bytes of memory to reserve for a raw message: its start and, if its size is known,
-/// the chunks that are on their way to the queue.
-fn raw_memory_bytes(client: &MailClient, body: &RequestBody) -> usize {
-    let start_bytes_max = 2 * HEADER_BYTES_MAX;
-    body.declared_bytes().map_or(start_bytes_max, |bytes| {
-        start_bytes_max.min(bytes as usize) + client.send_memory_bytes(bytes as usize)
-    })
-}
-
-/// Returns the bytes of memory that it takes to parse and queue a body of this size.
-fn memory_bytes(client: &MailClient, body_bytes: u64) -> usize {
-    limits::memory_bytes(body_bytes) as usize + client.send_memory_bytes(body_bytes as usize)
+        has_doubled && envelope.is_ready(start)
+    };
+    body.read_until(client, &client.owner(), is_enough).await
 }
 
 /// Returns the bytes of the headers, labels and envelopes of a request with several messages.
@@ -239,7 +241,9 @@ fn unshared_bytes(request: &SendRequest) -> usize {
     }
     let own_bytes = |outgoing: &Outgoing| {
         let header_bytes = outgoing.content.first().map_or(0, Bytes::len);
-        header_bytes + outgoing.labels.bytes() + outgoing.recipients.len() * RECIPIENT_MEMORY_BYTES
+        let list_bytes = size_of_val(&outgoing.content[..]);
+        let recipient_bytes = outgoing.recipients.len() * RECIPIENT_MEMORY_BYTES;
+        header_bytes + list_bytes + outgoing.labels.bytes() + recipient_bytes
     };
     request.messages.iter().flatten().map(own_bytes).sum()
 }
@@ -275,8 +279,6 @@ async fn check_all(
         let submission = submission(outgoing, key, RequestKeyState::Unchecked);
         let checked = dry_run.check(submission, &outgoing.content).await;
         checked.map_err(|refusal| refusal_to_error(refusal, outgoing))?;
-        // Checks seldom wait, and a thousand of them must not hold up other connections.
-        tokio::task::coop::consume_budget().await;
     }
     Ok(())
 }

@@ -1,14 +1,22 @@
 //! Access to the queue on behalf of one tenant, for the routes that read or change stored data.
 
 use api::{ApiError, ErrorKind};
+use http::Response;
 use rpc::{CallError, QueueClient};
 
+use super::response::ResponseBody;
 use super::state::HttpState;
+use super::waits;
 use crate::acceptance::MailClient;
+use crate::shares::MemoryUse;
+
+/// Bytes of a response that are not charged to the memory budget, as for the body of a request.
+const UNCOUNTED_RESPONSE_BYTES: usize = 16 << 10;
 
 /// A queue client whose calls the queue nodes limit to one tenant.
 pub(super) struct TenantQueue<'a> {
     state: &'a HttpState,
+    requester: &'a MailClient,
     pub client: QueueClient,
     pub tenant: &'a str,
     /// Who is recorded as the author of a change.
@@ -31,16 +39,40 @@ impl<'a> TenantQueue<'a> {
         let account = client.account.as_deref();
         Ok(TenantQueue {
             state,
+            requester: client,
             client: limited.map_err(|error| ApiError::new(ErrorKind::Forbidden, error))?,
             tenant,
             actor: account.map_or("HTTP API", |account| &account.name),
         })
     }
 
-    /// Runs `query` when it is the tenant's turn.
-    pub async fn run<T>(&self, query: impl Future<Output = T>) -> T {
-        let _permit = self.state.queries.acquire(self.tenant, 1).await;
-        query.await
+    /// Runs `query` when it is the account's turn. The turn lasts until the response has its memory,
+    /// so an account that does not read its responses gets no further ones.
+    pub async fn run<B: Into<ResponseBody>>(
+        &self,
+        query: impl Future<Output = Result<Response<B>, ApiError>>,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let client = self.requester;
+        let _turn = waits::take_turn(client, &self.state.queries).await?;
+        let mut response: Response<ResponseBody> = query.await?.map(Into::into);
+        let bytes = response.body().memory_bytes();
+        if bytes > UNCOUNTED_RESPONSE_BYTES {
+            let budget = &self.state.node.appender.memory;
+            let mut memory = budget.empty_reservation(&client.owner(), MemoryUse::Response);
+            let reserved = waits::reserve(client, &mut memory, bytes).await;
+            // The query may have been a cancellation.
+            reserved.map_err(|error| ApiError::new(ErrorKind::OutcomeUnknown, error))?;
+            response.body_mut().hold(memory);
+        }
+        Ok(response)
+    }
+
+    /// Builds a response that may be large, on a thread that serves no connections.
+    pub async fn render<T: Send + 'static>(
+        &self,
+        render: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        waits::run_on_worker(self.state, self.requester, render).await
     }
 }
 

@@ -14,6 +14,8 @@ use http::{Method, Response, StatusCode};
 use super::body::RequestBody;
 use super::request::close_after;
 use super::state::HttpState;
+use super::waits;
+use crate::acceptance::MailClient;
 
 /// Maximum bytes of a form. The only field takes about 200 bytes as multipart/form-data.
 const FORM_BYTES_MAX: u64 = 4 << 10;
@@ -45,6 +47,7 @@ const PAGE_HEADERS: [(&str, &str); 6] = [
 /// Returns the response to a request for the link with this token.
 pub(super) async fn respond(
     state: &HttpState,
+    client: &MailClient,
     head: &Parts,
     token: &str,
     body: &mut RequestBody,
@@ -53,7 +56,7 @@ pub(super) async fn respond(
         _ if !suppression::is_unsubscribe_token(token) => invalid_link_page(),
         Method::GET | Method::HEAD => page(StatusCode::OK, "Unsubscribe", CONFIRMATION_FORM),
         Method::POST => match read_form(body).await {
-            Ok(form) if is_one_click_form(&form) => unsubscribe(state, token).await,
+            Ok(form) if is_one_click_form(&form) => unsubscribe(state, client, token).await,
             Ok(_) => page(StatusCode::BAD_REQUEST, "Please confirm", CONFIRMATION_FORM),
             Err(error) => page(error.kind.status(), "Please confirm", CONFIRMATION_FORM),
         },
@@ -73,9 +76,11 @@ pub(super) async fn respond(
     response
 }
 
-async fn unsubscribe(state: &HttpState, token: &str) -> Response<Bytes> {
+async fn unsubscribe(state: &HttpState, client: &MailClient, token: &str) -> Response<Bytes> {
     let records = state.node.appender.queue.records_client();
-    let _permit = state.unsubscribes.acquire().await;
+    let Ok(_turn) = waits::take_turn(client, &state.unsubscribes).await else {
+        return try_again_page();
+    };
     match records.unsubscribe(token).await {
         Ok(true) => {
             let text = "<p>You will get no more of this kind of email.</p>";
@@ -91,13 +96,17 @@ async fn unsubscribe(state: &HttpState, token: &str) -> Response<Bytes> {
                      the queue with `postroad status`"
                 );
             }
-            let status = StatusCode::SERVICE_UNAVAILABLE;
-            let mut response = page(status, "That did not work. Try again", CONFIRMATION_FORM);
-            let headers = response.headers_mut();
-            headers.insert(header::RETRY_AFTER, RETRY_AFTER_SECONDS.into());
-            response
+            try_again_page()
         }
     }
+}
+
+fn try_again_page() -> Response<Bytes> {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let mut response = page(status, "That did not work. Try again", CONFIRMATION_FORM);
+    let headers = response.headers_mut();
+    headers.insert(header::RETRY_AFTER, RETRY_AFTER_SECONDS.into());
+    response
 }
 
 /// Reads the request body. Its limit is smaller than the connection's own buffer, so it is not

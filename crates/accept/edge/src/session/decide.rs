@@ -66,6 +66,11 @@ impl SmtpSessionHandler {
             Ok(transaction) => transaction,
             Err(refusal) => return Ok(Err(refusal.reply)),
         };
+        let owner = self.client.owner_of(&self.transaction);
+        if !self.client.charge_connection_to(&owner) {
+            self.transaction = MailTransaction::default();
+            return Ok(Err(Reply::too_many_sessions()));
+        }
         let envelope = Envelope {
             eight_bit: command.eight_bit,
             smtputf8: command.smtputf8,

@@ -1,6 +1,7 @@
 //! Handles AUTH: checks passwords and tokens.
 
 use std::io;
+use std::pin::pin;
 
 use message::Reply;
 use policy::{ClientContext, Refusal};
@@ -11,6 +12,7 @@ use smtp::server::Answer;
 use super::SmtpSessionHandler;
 use crate::acceptance::{login_failure_label, record_login_metric};
 use crate::logins;
+use crate::transport::{is_closed, unless_client_leaves};
 
 impl SmtpSessionHandler {
     pub(super) async fn handle_auth(&mut self, login: CredentialCheck) -> io::Result<Answer> {
@@ -58,13 +60,10 @@ impl SmtpSessionHandler {
             } if !policy::looks_like_jwt(password.expose()) => {
                 client.account = found;
                 let account = client.account.as_deref();
-                let Ok(found) = self
-                    .client
-                    .node
-                    .logins
-                    .check_password(account, password)
-                    .await
-                else {
+                let (checker, source) = (&self.client.node.logins, self.client.source_for_limits());
+                let check = pin!(checker.check_password(source, &username, account, password));
+                let checked = unless_client_leaves(check, || is_closed(&self.socket)).await;
+                let Ok(found) = checked.ok_or(io::ErrorKind::ConnectionAborted)? else {
                     record_login_metric("unavailable");
                     return Ok(Answer::Refuse(Reply::auth_unavailable()));
                 };
@@ -94,6 +93,9 @@ impl SmtpSessionHandler {
                 self.client.account = client
                     .account
                     .map(|one| one.logged_in_with(matched_verifier));
+                if !self.client.charge_connection_to(&self.client.owner()) {
+                    return Ok(Answer::Refuse(Reply::too_many_sessions()));
+                }
                 Answer::Accept
             }
             Err(refusal) => {

@@ -26,6 +26,10 @@ impl ReadAhead {
         ReadAhead { socket, unread }
     }
 
+    pub fn socket(&self) -> &TcpStream {
+        &self.socket
+    }
+
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         ready!(self.socket.poll_read_ready(cx))?;
         self.unread.reserve(READ_AHEAD_BYTES);

@@ -165,3 +165,20 @@ async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
     assert!(count("452 4.3.1") > 0, "{replies:?}");
     assert_eq!(count("452 4.3.1") + count("250 "), 8, "{replies:?}");
 }
+
+#[tokio::test]
+async fn a_tenants_sessions_leave_one_for_inbound_mail() {
+    let adjust = |config: &mut edge::Config| config.settings.connections = 4;
+    let world = crate::world::EdgeFixture::with_config(adjust, test_support::DEADLINE).await;
+    let (mut sessions, mut codes) = (Vec::new(), Vec::new());
+    for _ in 0..3 {
+        let mut client = world.connect_and_ehlo().await;
+        codes.push(client.send_command("MAIL FROM:<a@client.example>").await[..3].to_owned());
+        sessions.push(client);
+    }
+    assert_eq!(codes, ["250", "250", "421"]);
+    // The same address is a stranger when it sends from a domain that is not the tenant's.
+    let mut stranger = world.connect_and_ehlo().await;
+    let reply = stranger.send_mail("x@else.example", &["b@inbound.example"], b"A: b\r\n\r\n");
+    assert!(reply.await.starts_with("250 "));
+}

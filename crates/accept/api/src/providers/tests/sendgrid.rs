@@ -152,6 +152,25 @@ fn personalizations_share_the_memory_of_their_body() {
 }
 
 #[test]
+fn inherited_values_are_estimated_without_parsing() {
+    let endpoint = crate::SendEndpoint::Provider(crate::providers::Endpoint::SendGrid);
+    let list = json!(vec![json!({ "email": "help@example.net" }); 100]);
+    let mail = with(
+        &with(&mail(), "/reply_to", Value::Null),
+        "/reply_to_list",
+        list,
+    );
+    let estimate = |request: &Request<Bytes>| endpoint.inherited_bytes_max(request.body());
+    let single = with_personalizations(&mail, 1);
+    assert!(estimate(&single) < 5 * single.body().len());
+
+    let many = with_personalizations(&mail, 200);
+    let all = messages(&many);
+    assert_eq!(text(&all[199]).matches("help@example.net").count(), 100);
+    assert!(estimate(&many) >= all.iter().map(|it| it.content[0].len()).sum());
+}
+
+#[test]
 fn the_totals_of_a_request_are_limited() {
     let too_many = with_personalizations(&mail(), 1001);
     assert_refused(&too_many, Malformed, "personalizations");

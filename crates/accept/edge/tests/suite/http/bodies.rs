@@ -1,6 +1,5 @@
 //! Request bodies: size limits, chunked encoding, streaming and the memory budget.
 
-use futures::FutureExt;
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt;
 
@@ -94,44 +93,76 @@ async fn truncated_body_queues_nothing() {
     assert!(world.store.messages().is_empty());
 }
 
+/// Sends all of a request but its last byte.
+async fn send_most(world: &EdgeFixture, request: &str) -> SmtpTestClient {
+    let mut client = SmtpTestClient::connect(world.address).await;
+    client.send(&request.as_bytes()[..request.len() - 1]).await;
+    client
+}
+
 #[tokio::test]
-async fn large_requests_take_turns_while_small_ones_pass() {
+async fn an_announced_size_holds_up_no_other_request() {
     let world = PLAIN_HTTP
-        .start(|config| config.body_memory_bytes = 4 << 20)
+        .start(|config| config.body_memory_bytes = 0)
         .await;
-    let body = message_with_text(600 << 10);
+    let raw = RAW_HEADER.to_owned() + &lines(600 << 10);
+    let json = message_with_text(600 << 10);
+    let routes = [("POST /v1/messages/raw", raw), ("POST /v1/messages", json)];
+    let mut slow = Vec::new();
+    for (target, body) in &routes {
+        let whole = request(target, &(bearer(1) + "Expect: 100-continue\r\n"), body);
+        let mut client = SmtpTestClient::connect(world.address).await;
+        let head = &whole[..whole.len() - body.len()];
+        assert_eq!(client.exchange(head).await.status, 100);
+        client.send(&body.as_bytes()[..50_000]).await;
+        slow.push((client, &body[50_000..]));
+    }
+    for (target, body) in &routes {
+        for text in [
+            request(target, &bearer(1), body),
+            chunked_request(target, body),
+        ] {
+            assert_eq!(exchange(&world, &text).await.status, 202, "{target}");
+        }
+    }
+    for (mut client, rest) in slow {
+        assert_eq!(client.exchange(rest).await.status, 202);
+    }
+}
+
+#[tokio::test]
+async fn bodies_that_together_exceed_the_budget_all_arrive() {
+    let world = PLAIN_HTTP
+        .start(|config| config.body_memory_bytes = 0)
+        .await;
     let whole = request(
         "POST /v1/messages",
-        &(bearer(1) + "Expect: 100-continue\r\n"),
-        &body,
+        &bearer(1),
+        &message_with_text(600 << 10),
     );
-    let head = &whole[..whole.len() - body.len()];
-    // `100 Continue` shows that the server has reserved the memory and begins to read.
-    let mut first = SmtpTestClient::connect(world.address).await;
-    assert_eq!(first.exchange(head).await.status, 100);
-    let mut others = Vec::new();
-    for _ in 0..4 {
-        let mut other = SmtpTestClient::connect(world.address).await;
-        other.send(head.as_bytes()).await;
-        others.push(other);
-    }
+    let responses = join_all((0..6).map(|_| exchange(&world, &whole))).await;
+    assert!(responses.iter().all(|it| it.status == 202), "{responses:?}");
+}
 
-    assert_eq!(
-        exchange(&world, &send_request(&bearer(1))).await.status,
-        202
+#[tokio::test]
+async fn small_requests_pass_a_stalled_body_and_a_wait_ends_with_its_client() {
+    let world = PLAIN_HTTP
+        .start(|config| config.body_memory_bytes = 0)
+        .await;
+    let padding = |bytes| request("POST /v1/messages", &bearer(1), &" ".repeat(bytes));
+    // More than the socket buffers hold, so the body is beyond its share when the write ends.
+    let mut stalled = send_most(&world, &padding(16 << 20)).await;
+    let small = request(
+        "POST /v1/messages",
+        &bearer(1),
+        &message_with_text(100 << 10),
     );
-    let streamed = request("POST /v1/messages/raw", &bearer(1), RAW_HEADER);
-    assert_eq!(exchange(&world, &streamed).await.status, 202);
-    for other in &mut others {
-        assert!(other.0.fill_buf().now_or_never().is_none(), "it waits");
-    }
+    assert_eq!(exchange(&world, &small).await.status, 202);
 
-    // A client that leaves gives its memory back.
-    drop(first);
-    let uploads = others.iter_mut().map(async |other| {
-        assert_eq!(other.read_response().await.status, 100);
-        other.exchange(&body).await.status
-    });
-    assert_eq!(join_all(uploads).await, [202; 4]);
-    assert_eq!(world.store.messages().len(), 6);
+    let mut waiting = send_most(&world, &padding(380 << 10)).await;
+    waiting.0.get_mut().shutdown().await.unwrap();
+    let response = waiting.read_response().await;
+    assert_eq!(response.status, 503);
+    assert!(response.body.to_string().contains("connection was closed"));
+    assert_eq!(stalled.exchange(" ").await.status, 400);
 }

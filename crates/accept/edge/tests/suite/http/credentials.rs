@@ -282,3 +282,22 @@ async fn signature_covers_the_body_and_works_only_for_ses() {
     );
     assert_eq!(world.store.messages().len(), 1);
 }
+
+#[tokio::test]
+async fn an_account_cannot_keep_all_connections() {
+    let resources = Resources {
+        pool: ", limits: {connections: 4}",
+        ..PLAIN_HTTP
+    };
+    let (world, request) = (resources.start(|_| {}).await, send_request(&bearer(1)));
+    let mut kept = Vec::new();
+    for _ in 0..2 {
+        let mut client = SmtpTestClient::connect(world.address).await;
+        assert_eq!(client.exchange(&request).await.status, 202);
+        kept.push(client);
+    }
+    let refused = exchange(&world, &request).await;
+    assert_eq!(refused.status, 429);
+    assert!(refused.head.contains("connection: close") && refused.head.contains("retry-after: 1"));
+    assert_eq!(kept[0].exchange(&request).await.status, 202);
+}

@@ -1,0 +1,46 @@
+//! Decides whose shares of the node a client uses.
+
+use super::{MailClient, MailTransaction};
+use crate::shares::Owner;
+
+impl MailClient {
+    /// Returns the client's account, or else the stranger at its address.
+    pub fn owner(&self) -> Owner {
+        match &self.account {
+            Some(account) => Owner::from(&**account),
+            None => Owner::stranger(self.source_for_limits()),
+        }
+    }
+
+    /// Like [`MailClient::owner`], but a client that may send from its network belongs to the tenant
+    /// of the transaction's sender.
+    pub fn owner_of(&self, transaction: &MailTransaction) -> Owner {
+        match (&self.account, &transaction.submitter) {
+            (None, Some(submitter)) => Owner::new(
+                submitter.tenant.clone(),
+                submitter.principal.clone().unwrap_or_default(),
+            ),
+            _ => self.owner(),
+        }
+    }
+
+    /// Counts the connection against the share of `owner`. Returns false if that is used up, and
+    /// the caller must then close the connection.
+    pub fn charge_connection_to(&self, owner: &Owner) -> bool {
+        let Some(permit) = &self.permit else {
+            return true;
+        };
+        let total = || self.node.settings().connections;
+        let Err(exceeded) = permit.charge_to(owner, total) else {
+            return true;
+        };
+        exceeded.count();
+        tracing::info!(
+            client = %self.peer.client,
+            limit = exceeded.as_str(),
+            tenant = (!owner.is_stranger()).then_some(&*owner.tenant),
+            "connection rejected: its sender has used up its share of limits.connections"
+        );
+        false
+    }
+}
