@@ -66,7 +66,13 @@ fn deleted_pools_in(
     let read_newest_file = |config_map: &ConfigMap| {
         let data = config_map.data.as_ref()?;
         let mut names = resource::POOL_FILES.into_iter().rev();
-        serde_json::from_str::<DeliveryPool>(names.find_map(|name| data.get(name))?).ok()
+        let file: DeliveryPool =
+            serde_json::from_str(names.find_map(|name| data.get(name))?).ok()?;
+        // Users can write ConfigMaps, so the file must not choose the namespace from which the
+        // operator reads the pool's Secrets.
+        let mut pool = DeliveryPool::new(&file.name_any(), file.spec);
+        pool.metadata.namespace = config_map.namespace();
+        Some(Arc::new(pool))
     };
     // Nodes whose objects have an owner are deleted together with their pool.
     let kept = config_maps
@@ -76,7 +82,7 @@ fn deleted_pools_in(
     for pool in kept.filter_map(read_newest_file) {
         let mut known = declared.iter().chain(&deleted);
         if !known.any(|one| one.metadata.name == pool.metadata.name) {
-            deleted.push(Arc::new(pool));
+            deleted.push(pool);
         }
     }
     if declared
@@ -321,6 +327,20 @@ spec: {domain: shop.example, outbound: {networks: [10.0.0.0/8], class: receipts}
         assert!(deleted[1].spec.serves.is_some());
         assert_eq!(names(&deleted_pools_in(&all, &deleted[1..])), ["main"]);
         assert!(deleted_pools_in(&all[..1], &[]).is_empty());
+    }
+
+    #[test]
+    fn a_pool_file_cannot_name_the_secrets_of_another_namespace() {
+        use serde_json::json;
+
+        let host = json!({"host": "smtp.example", "auth": {"secretName": "login"}});
+        let spec = json!({"serves": {"classes": ["bulk"]}, "egress": {"smartHost": host}});
+        let file = json!({"metadata": {"name": "bulk", "namespace": "mail"}, "spec": spec});
+        let config_map =
+            json!({"metadata": {"namespace": "shop"}, "data": {"pool.yaml": file.to_string()}});
+        let pools = deleted_pools_in(&[serde_json::from_value(config_map).unwrap()], &[]);
+        let secrets = crate::config::logins::pool_smart_host_logins(&pools[0]);
+        assert_eq!(Vec::from_iter(secrets), [("shop", "login")]);
     }
 
     #[test]

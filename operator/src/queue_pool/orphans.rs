@@ -169,7 +169,14 @@ pub async fn last_declared_cluster(
     }) else {
         return Ok(None);
     };
-    Ok(serde_json::from_str(&text).ok())
+    // Users can write the annotation, so it must not choose the cluster's name or namespace.
+    let metadata = ObjectMeta {
+        name: Some(name.cluster.clone()),
+        namespace: Some(name.namespace.clone()),
+        ..ObjectMeta::default()
+    };
+    let last = serde_json::from_str(&text).ok();
+    Ok(last.map(|last| RelayCluster { metadata, ..last }))
 }
 
 /// The facts that decide whether orphaned delivery nodes keep running.
