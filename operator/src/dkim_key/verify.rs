@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::conditions::escape_and_truncate;
 
 /// Timeout for all queries about one record. A dead server costs a few seconds per address.
-const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+pub const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of servers named per result in a status message.
 const LISTED_SERVERS_MAX: usize = 4;
 /// Maximum number of observed TXT values shown, and maximum bytes of each.

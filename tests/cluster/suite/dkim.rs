@@ -257,6 +257,13 @@ impl SigningTestDomain<'_> {
         let output = run(python_command(script).arg(name))?;
         Ok(output.lines().map(str::to_owned).collect())
     }
+
+    /// Returns the target of a name's CNAME. Fails if it has none.
+    pub fn resolve_cname(&self, name: &str) -> Result<String> {
+        let script = "print(resolver.resolve(sys.argv[2], 'CNAME')[0].target)";
+        let output = run(python_command(script).arg(name))?;
+        Ok(output.trim().trim_end_matches('.').to_owned())
+    }
 }
 
 fn python_command(script: &str) -> Command {

@@ -108,6 +108,54 @@ fn external_dns_rotates_keys_behind_cnames_that_are_set_once() {
     });
 }
 
+#[test]
+#[ignore = "needs the cluster of tests/cluster/up, and builds external-dns once"]
+fn external_dns_keeps_the_cname_of_a_name_that_is_asked_for() {
+    with_fast_clock("aliased", |domain, unused_server| {
+        unused_server.stop();
+        let wildcard = format!("* CNAME web\nweb A {NAME_SERVER_IP}\n");
+        let _server = start_name_server(domain, &wildcard);
+        let built = build_external_dns(domain)?;
+        let _external_dns = start_external_dns(domain, &built, domain.name)?;
+        // external-dns deletes only records that it owns, as it does this one.
+        let name = format!("bounces.{}", domain.name);
+        let target = format!("ns1.{DELEGATION_ZONE}");
+        let record = json!({"dnsName": name, "recordType": "CNAME", "targets": [target]});
+        let application = json!({
+            "apiVersion": "externaldns.k8s.io/v1alpha1", "kind": "DNSEndpoint",
+            "metadata": {"name": "application", "namespace": "mail"},
+            "spec": {"endpoints": [record]},
+        });
+        let relay = domain.relay;
+        relay.cluster.kubectl_apply(&application.to_string())?;
+        let has_cname = || {
+            let found = domain.resolve_cname(&name)?;
+            ensure!(found == target, "{name} points to `{found}`");
+            Ok(())
+        };
+        relay.poll_until_ok("the CNAME exists", hang_timeout(), has_cname)?;
+
+        apply_domain(domain, "Direct")?;
+        // The wildcard does not keep the DKIM and DMARC records from being published.
+        domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
+        let dmarc = format!("_dmarc.{}", domain.name);
+        wait_for_txt(domain, &dmarc, &["v=DMARC1; p=none"])?;
+        has_cname()?;
+        let conflict = format!("False RecordConflict {name} is a CNAME for {target}");
+        wait_for_condition(domain, "RecordsPublished", &conflict)?;
+        clean_up(domain, &built)
+    });
+}
+
+fn wait_for_txt(domain: &SigningTestDomain<'_>, name: &str, expected: &[&str]) -> Result<()> {
+    let what = format!("{name} has {expected:?}");
+    domain.relay.poll_until_ok(&what, hang_timeout(), || {
+        let found = domain.resolve_txt(name)?;
+        ensure!(found == expected, "{found:?}");
+        Ok(())
+    })
+}
+
 fn zone_text(records: &str) -> String {
     format!("@ NS ns1\nns1 A {NAME_SERVER_IP}\n{records}")
 }

@@ -42,6 +42,29 @@ pub enum TxtAnswer {
     TempFail(String),
 }
 
+/// The result of asking whether a name is an alias.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CnameAnswer {
+    /// The name has a CNAME with this target, in lower case and without a trailing dot.
+    Found(String),
+    /// The name has no CNAME, or does not exist.
+    Missing,
+    /// The lookup failed. Implies nothing about the record.
+    TempFail,
+}
+
+impl CnameAnswer {
+    fn found(target: &Name) -> CnameAnswer {
+        CnameAnswer::Found(
+            target
+                .to_lowercase()
+                .to_ascii()
+                .trim_end_matches('.')
+                .into(),
+        )
+    }
+}
+
 /// Queries authoritative name servers directly, without caching.
 #[derive(Debug)]
 pub struct AuthoritativeResolver {
@@ -108,6 +131,44 @@ impl AuthoritativeResolver {
         self.network.mx(name).await
     }
 
+    /// Looks up the CNAME of `name` through the resolvers, without following it.
+    pub async fn cname_by_resolver(&self, name: &str) -> CnameAnswer {
+        let Some(name) = names::parse(name) else {
+            return CnameAnswer::Missing;
+        };
+        match self.network.records(&name, RecordType::CNAME).await {
+            Ok(records) => match records.first().map(|record| &record.data) {
+                Some(RData::CNAME(target)) => CnameAnswer::found(&target.0),
+                _ => CnameAnswer::TempFail,
+            },
+            Err(LookupMiss::Records | LookupMiss::Name) => CnameAnswer::Missing,
+            Err(LookupMiss::Failed(_)) => CnameAnswer::TempFail,
+        }
+    }
+
+    /// Returns the CNAME that any authoritative server has for `name`, without following it. It is
+    /// missing only if every server says so.
+    pub async fn cname_from_any_server(&self, name: &str) -> CnameAnswer {
+        let Some(name) = names::parse(name) else {
+            return CnameAnswer::Missing;
+        };
+        let Ok(servers) = self.find_zone_name_servers(&name).await else {
+            return CnameAnswer::TempFail;
+        };
+        let mut answer = CnameAnswer::Missing;
+        for (_, response) in self
+            .query_all_servers(servers, &name, RecordType::CNAME)
+            .await
+        {
+            match response {
+                ServerAnswer::Alias(target) => return CnameAnswer::found(&target),
+                ServerAnswer::Answer(TxtAnswer::Missing) => {}
+                ServerAnswer::Answer(_) => answer = CnameAnswer::TempFail,
+            }
+        }
+        answer
+    }
+
     /// Returns each authoritative server's name and its TXT answer for `name`. Never empty: if the
     /// servers cannot be determined, that failure is the only entry.
     pub async fn txt_from_each_server(&self, name: &str) -> Vec<(String, TxtAnswer)> {
@@ -134,7 +195,7 @@ impl AuthoritativeResolver {
         };
         let mut answers = Vec::new();
         let mut targets: Vec<Name> = Vec::new();
-        for (server, response) in self.query_all_servers(servers, name).await {
+        for (server, response) in self.query_all_servers(servers, name, RecordType::TXT).await {
             match response {
                 ServerAnswer::Answer(answer) => answers.push((server, answer)),
                 ServerAnswer::Alias(target) if !targets.contains(&target) => targets.push(target),
@@ -189,6 +250,7 @@ impl AuthoritativeResolver {
         &self,
         servers: Vec<Name>,
         name: &Name,
+        kind: RecordType,
     ) -> Vec<(String, ServerAnswer)> {
         let mut tasks = JoinSet::new();
         let mut responses: Vec<(String, ServerAnswer)> = Vec::new();
@@ -223,7 +285,7 @@ impl AuthoritativeResolver {
             }
             let (name, port) = (name.clone(), self.port);
             let question = Question {
-                query: Query::query(name.clone(), RecordType::TXT),
+                query: Query::query(name.clone(), kind),
                 recursive: false,
                 dnssec: DnssecMode::Ignored,
             };

@@ -42,7 +42,7 @@ use parking_lot::RwLock;
 
 pub use address::parse_name_server_address;
 pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave_ip_families, order_by_preference};
-pub use authority::{AuthoritativeResolver, TxtAnswer};
+pub use authority::{AuthoritativeResolver, CnameAnswer, TxtAnswer};
 pub use dane::HostTlsaAnswer;
 pub use error::{Error, ParseServerError, ResolveHostError};
 pub use network::{

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use dns::{AuthoritativeResolver, TxtAnswer};
+use dns::{AuthoritativeResolver, CnameAnswer, TxtAnswer};
 
 use test_support::knot;
 
@@ -80,6 +80,18 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
         let answers = format_answers(&authorities.txt_from_each_server(name).await);
         assert_eq!(&answers[..expected.len()], expected, "{name}: {answers:?}");
     }
+    let found = |target: &str| CnameAnswer::Found(target.into());
+    for (name, expected) in [
+        ("alias.example.test", found("there.other.test")),
+        ("inner.example.test", found("here.example.test")),
+        ("here.example.test", CnameAnswer::Missing),
+        ("nobody.example.test", CnameAnswer::Missing),
+    ] {
+        assert_eq!(authorities.cname_from_any_server(name).await, expected);
+        assert_eq!(authorities.cname_by_resolver(name).await, expected);
+    }
+    let lame = authorities.cname_from_any_server("x.broken.example.test");
+    assert_eq!(lame.await, CnameAnswer::TempFail);
     // A 5,000-byte record needs TCP.
     for (_, answers) in authorities.txt_from_each_server("long.example.test").await {
         let TxtAnswer::Found { texts, .. } = answers else {

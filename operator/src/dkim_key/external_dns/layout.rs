@@ -20,6 +20,7 @@
 //! record that has a space, a semicolon or more than 255 bytes, so a change would leave two
 //! records, and a revoked key would stay valid.
 
+use dns::CnameAnswer;
 use resource::dkim::{REVOKED_KEY_TXT_RECORD, dns_record_name, format_zone_txt};
 use resource::{
     Dns, DnsPublishMode, DnsPurpose, DnsRecord, DnsState, DomainDnsSpec, MATCH_ALL_WILDCARD,
@@ -157,6 +158,17 @@ pub enum RecordObstacle {
         /// The name at which the operator publishes the SPF record.
         alias: String,
     },
+    /// The name has a CNAME. external-dns would delete it to add any other record.
+    #[error(
+        "{name} is a CNAME for {target}, so it can have no other record; use another name, or \
+         delete the CNAME if nothing needs it"
+    )]
+    Cname {
+        /// The record's name.
+        name: String,
+        /// The name that the CNAME points to.
+        target: String,
+    },
     /// It is unknown whether the name is in use.
     #[error(
         "{0} is not published yet, because the DNS lookup that checks for an existing record failed"
@@ -184,11 +196,43 @@ pub struct PublicName {
     pub record: DnsRecord,
     /// How the record is checked.
     pub expected: Expected,
+    /// The CNAME at the name. Look it up if the name [is unclaimed](Self::is_unclaimed).
+    pub cname: CnameAnswer,
     /// What the operator writes at the name. `None` if the domain's owner does.
     endpoint: Option<Endpoint>,
 }
 
 impl PublicName {
+    fn new(record: DnsRecord, expected: Expected, endpoint: Option<Endpoint>) -> PublicName {
+        PublicName {
+            record,
+            expected,
+            cname: CnameAnswer::TempFail,
+            endpoint,
+        }
+    }
+
+    /// Returns whether the operator is to write the name, and has not yet. `written` has the
+    /// DNSEndpoint's current records.
+    pub fn is_unclaimed(&self, written: &[Endpoint]) -> bool {
+        self.endpoint.as_ref().is_some_and(|new| {
+            let mut written = written.iter();
+            !written.any(|old| old.dns_name == new.dns_name && old.record_type == new.record_type)
+        })
+    }
+
+    /// Fails unless the name has no CNAME, or the one that the operator would write. The other
+    /// lookups follow CNAMEs, so they cannot tell.
+    fn check_cname(&self, endpoint: &Endpoint) -> Result<(), RecordObstacle> {
+        let name = endpoint.dns_name.clone();
+        match self.cname.clone() {
+            CnameAnswer::Missing => Ok(()),
+            CnameAnswer::Found(target) if endpoint.targets.contains(&target) => Ok(()),
+            CnameAnswer::Found(target) => Err(RecordObstacle::Cname { name, target }),
+            CnameAnswer::TempFail => Err(RecordObstacle::Unchecked(name)),
+        }
+    }
+
     /// Records the values that a lookup returned, from all servers together.
     pub fn compare(&mut self, mut found: Vec<String>) {
         found.sort();
@@ -297,11 +341,7 @@ impl Layout {
         let fixed = request.fixed_selectors;
         for key in request.keys {
             let text = key.values.concat();
-            let mut public = PublicName {
-                record: key.clone(),
-                expected: Expected::Key,
-                endpoint: None,
-            };
+            let mut public = PublicName::new(key.clone(), Expected::Key, None);
             if is_delegated {
                 // Keys with other selectors get an alias too, because the domain's owner may still
                 // have CNAMEs that were created for an earlier `dkim.selectorPrefix`.
@@ -355,11 +395,10 @@ impl Layout {
         };
         let (mx, expected) = (mx_value(&records.mx), Expected::Mx(records.mx.clone()));
         if is_direct {
-            self.public.push(PublicName {
-                record: unchecked_record(name, "MX", &mx, DnsPurpose::MX),
-                expected,
-                endpoint: Some(Endpoint::new(name, "MX", &mx)),
-            });
+            let record = unchecked_record(name, "MX", &mx, DnsPurpose::MX);
+            let endpoint = Some(Endpoint::new(name, "MX", &mx));
+            self.public
+                .push(PublicName::new(record, expected, endpoint));
             self.add_public_spf(name, "bounces-spf", &records.spf);
         } else {
             let target = format!("bounces.{}", self.base);
@@ -367,11 +406,9 @@ impl Layout {
             self.own.push(Endpoint::new(&target, "MX", &mx));
             self.own
                 .push(Endpoint::new(&target, "TXT", &spf_redirect(&alias)));
-            self.public.push(PublicName {
-                record: unchecked_record(name, "CNAME", &target, DnsPurpose::MX),
-                expected: Expected::SpfReference(alias),
-                endpoint: None,
-            });
+            let record = unchecked_record(name, "CNAME", &target, DnsPurpose::MX);
+            self.public
+                .push(PublicName::new(record, Expected::SpfReference(alias), None));
         }
     }
 
@@ -403,11 +440,11 @@ impl Layout {
                 (unchecked_record(name, "CNAME", &alias, purpose), None)
             }
         };
-        self.public.push(PublicName {
+        self.public.push(PublicName::new(
             record,
-            expected: Expected::Text(text.into()),
+            Expected::Text(text.into()),
             endpoint,
-        });
+        ));
     }
 
     /// Gives `name` an SPF record that redirects to `text`. A CNAME would hide the name's other
@@ -416,11 +453,13 @@ impl Layout {
         let alias = self.add_alias(label, text);
         let redirect = spf_redirect(&alias);
         let is_direct = self.mode == DnsPublishMode::Direct;
-        self.public.push(PublicName {
-            record: unchecked_record(name, "TXT", &redirect, DnsPurpose::SPF),
-            expected: Expected::SpfReference(alias),
-            endpoint: is_direct.then(|| Endpoint::new(name, "TXT", &redirect)),
-        });
+        let record = unchecked_record(name, "TXT", &redirect, DnsPurpose::SPF);
+        let endpoint = is_direct.then(|| Endpoint::new(name, "TXT", &redirect));
+        self.public.push(PublicName::new(
+            record,
+            Expected::SpfReference(alias),
+            endpoint,
+        ));
     }
 
     /// Returns the records to write, and the reasons for leaving any out. `written` has the
@@ -439,16 +478,18 @@ impl Layout {
                 }
                 continue;
             };
-            let is_claimed = written.iter().any(|old| {
-                old.dns_name == endpoint.dns_name && old.record_type == endpoint.record_type
-            });
-            match public.may_claim() {
-                _ if is_claimed => endpoints.push(endpoint.clone()),
+            match public
+                .check_cname(endpoint)
+                .and_then(|()| public.may_claim())
+            {
+                _ if !public.is_unclaimed(written) => endpoints.push(endpoint.clone()),
                 Ok(true) => endpoints.push(endpoint.clone()),
                 Ok(false) => {}
                 Err(obstacle) => obstacles.push(obstacle),
             }
         }
+        // A return path's MX and SPF records share a name.
+        obstacles.dedup();
         // Keep the latest SPF and DMARC texts that were replaced, because resolvers may have cached
         // a CNAME to them. Such a text is recognized by its name, which is derived from it.
         let replaced = written.iter().filter_map(|old| {

@@ -63,8 +63,12 @@ impl Case {
         let mut layout = self.layout().unwrap();
         for public in &mut layout.public {
             let found = zone.iter().filter(|(name, _)| *name == public.record.name);
-            let found = found.map(|(_, value)| (*value).to_owned()).collect();
+            let found = found.map(|(_, value)| (*value).to_owned());
+            let found = found.filter(|value| !value.starts_with("CNAME ")).collect();
             public.compare(found);
+            let mut at_name = zone.iter().filter(|(name, _)| *name == public.record.name);
+            let target = at_name.find_map(|(_, value)| value.strip_prefix("CNAME "));
+            public.cname = target.map_or(CnameAnswer::Missing, |it| CnameAnswer::Found(it.into()));
         }
         layout.endpoints(written)
     }
@@ -214,6 +218,32 @@ fn existing_records_are_left_alone() {
         let name = case.keys[0].name.as_str();
         assert_eq!(names(&written).contains(name), is_written, "{found}");
     }
+}
+
+#[test]
+fn a_name_with_a_cname_is_taken_whatever_its_target_has() {
+    let case = Case::new("Direct");
+    let redirect = "v=spf1 redirect=spf._postroad.shop.example";
+    for (name, behind) in [
+        ("shop.example", None),
+        ("shop.example", Some(redirect)),
+        ("_dmarc.shop.example", Some(DMARC)),
+        (case.return_path, None),
+        (&case.keys[0].name, None),
+    ] {
+        let mut zone = vec![(name, "CNAME app.host.example")];
+        zone.extend(behind.map(|text| (name, text)));
+        let (written, obstacles) = case.publish(&zone, &[]);
+        assert!(!names(&written).contains(name), "{zone:?}");
+        let (name, target) = (name.into(), "app.host.example".into());
+        assert_eq!(obstacles, [RecordObstacle::Cname { name, target }]);
+    }
+    let own = format!("CNAME {}._postroad.shop.example", digest_dns_label(DMARC));
+    let zone = [
+        ("_dmarc.shop.example", &*own),
+        ("_dmarc.shop.example", DMARC),
+    ];
+    assert_eq!(case.publish(&zone, &[]), case.publish(&[], &[]));
 }
 
 #[test]

@@ -5,20 +5,20 @@
 
 mod layout;
 mod leftovers;
+mod lookups;
 
-use dns::{AuthoritativeResolver, MxAnswer, TxtAnswer};
+use dns::AuthoritativeResolver;
 use futures::future::join_all;
 use kube::api::{
     Api, ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams,
 };
 use kube::{Client, ResourceExt};
 use resource::{
-    DnsRecord, DnsState, DomainDnsSpec, KeyCheck, RelayCluster, RelayDomain, Retention,
-    strip_wildcard_prefix,
+    DnsRecord, DnsState, DomainDnsSpec, RelayCluster, RelayDomain, Retention, strip_wildcard_prefix,
 };
 use serde_json::{Value, json};
 
-use super::verify::{OBSERVED_TXT_LIMITS, lookup_txt};
+use super::verify::OBSERVED_TXT_LIMITS;
 use crate::conditions::{Reason, escape_and_truncate, find, is_true};
 use crate::context::ControllerContext;
 use crate::deletion::delete;
@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::{gitops, names, namespace_and_name, ssa};
 use layout::{Endpoint, Expected, Layout, LayoutError, PublicName, PublishRequest, RecordObstacle};
 use leftovers::Leftover;
+use lookups::{look_up, look_up_cname, look_up_texts};
 
 /// The RelayDomain condition that says whether the DNSEndpoint has all requested records. A domain
 /// has it from when `outbound.dns` is set until its DNSEndpoint is deleted.
@@ -142,7 +143,7 @@ pub async fn publish(
     let check = cluster.spec.dns.key_check;
     let lookups = layout.public.iter_mut();
     join_all(lookups.map(|name| look_up(&resolver, check, name))).await;
-    let failure = match writer.write(&layout).await {
+    let failure = match writer.write(&mut layout).await {
         Ok(obstacles) => describe_obstacles(&obstacles),
         Err(error @ WriteError::CrdMissing) => {
             Some((Reason::ExternalDNSMissing, error.to_string()))
@@ -175,60 +176,12 @@ fn is_taken(
     !nearer.is_empty()
 }
 
-/// Looks up a name that receivers use, and stores the result in `public`. The record's state stays
-/// unknown if the lookup fails.
-async fn look_up(resolver: &AuthoritativeResolver, check: KeyCheck, public: &mut PublicName) {
-    let name = &public.record.name;
-    let found = match public.expected {
-        // The key lifecycle has already looked up a key's record, unless `dns.keyCheck` is `None`.
-        // In that case it is looked up here, so that an existing record is not overwritten.
-        Expected::Key if check != KeyCheck::None => return,
-        Expected::Mx(_) => match resolver.mx_by_resolver(name).await {
-            MxAnswer::Hosts(hosts) => {
-                let hosts = hosts.iter();
-                hosts
-                    .map(|mx| format!("{} {}", mx.preference, mx.host))
-                    .collect()
-            }
-            MxAnswer::Null => vec!["0 .".to_owned()],
-            MxAnswer::NoMx | MxAnswer::NoDomain => Vec::new(),
-            MxAnswer::TempFail(_) => return,
-        },
-        _ => match look_up_texts(resolver, check, name).await {
-            Some(texts) => texts,
-            None => return,
-        },
-    };
-    if public.expected == Expected::Key {
-        public.expected = Expected::Text(public.record.values.concat());
-    }
-    public.compare(found);
-}
-
-/// Returns the TXT records that any server has for `name`. Returns `None` if a server fails and no
-/// other has records.
-async fn look_up_texts(
-    resolver: &AuthoritativeResolver,
-    check: KeyCheck,
-    name: &str,
-) -> Option<Vec<String>> {
-    let (mut found, mut failed) = (Vec::new(), false);
-    for (_, answer) in lookup_txt(resolver, check, name).await {
-        match answer {
-            TxtAnswer::Found { texts, .. } => found.extend(texts),
-            TxtAnswer::Missing => {}
-            TxtAnswer::TempFail(_) => failed = true,
-        }
-    }
-    (!failed || !found.is_empty()).then_some(found)
-}
-
 fn describe_obstacles(obstacles: &[RecordObstacle]) -> Option<(Reason, String)> {
     let reason = match obstacles.first()? {
         RecordObstacle::Wildcard | RecordObstacle::ReturnPath => Reason::Invalid,
-        RecordObstacle::Foreign { .. } | RecordObstacle::ForeignSpf { .. } => {
-            Reason::RecordConflict
-        }
+        RecordObstacle::Foreign { .. }
+        | RecordObstacle::ForeignSpf { .. }
+        | RecordObstacle::Cname { .. } => Reason::RecordConflict,
         RecordObstacle::Unchecked(_) => Reason::NoAnswer,
     };
     let texts: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
@@ -287,8 +240,17 @@ struct DnsEndpointWriter<'a> {
 
 impl DnsEndpointWriter<'_> {
     /// Creates or updates the DNSEndpoint, and returns why any records were left out.
-    async fn write(&self, layout: &Layout) -> Result<Vec<RecordObstacle>, WriteError> {
-        let Some(existing) = self.read().await? else {
+    async fn write(&self, layout: &mut Layout) -> Result<Vec<RecordObstacle>, WriteError> {
+        let existing = self.read().await?;
+        let written = existing.as_ref().map(written_records).unwrap_or_default();
+        let check = self.cluster.spec.dns.key_check;
+        let unclaimed = layout.public.iter_mut();
+        let unclaimed = unclaimed.filter(|public| public.is_unclaimed(&written));
+        join_all(unclaimed.map(async |public| {
+            public.cname = look_up_cname(self.resolver, check, &public.record.name).await;
+        }))
+        .await;
+        let Some(existing) = existing else {
             let (endpoints, obstacles) = layout.endpoints(&[]);
             let manifest = manifest(self.domain, self.cluster.spec.deletion_policy, &endpoints);
             let object: DnsEndpoint = serde_json::from_value(manifest)
@@ -297,7 +259,6 @@ impl DnsEndpointWriter<'_> {
             self.dns_endpoints.create(&params, &object).await?;
             return Ok(obstacles);
         };
-        let written = written_records(&existing);
         let (requested, obstacles) = layout.endpoints(&written);
         let endpoints = self.with_needed_leftovers(requested, &written).await;
         self.update(&existing, &endpoints).await?;
