@@ -364,6 +364,7 @@ mod tests {
         let start: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let publication = Publication {
             records: Vec::new(),
+            is_partial: false,
             failure: Some((Reason::RecordConflict, String::new())),
         };
         for (status, minutes, expected) in [

@@ -418,8 +418,11 @@ pub async fn write_domain_status(
             );
         }
     }
+    let is_partial = publication.as_ref().is_some_and(|it| it.is_partial);
     let mut records = match publication {
-        Some(Publication { records, failure }) => {
+        Some(Publication {
+            records, failure, ..
+        }) => {
             let is_complete = failure.is_none();
             let text = if external_dns::dns_spec(domain).is_some() {
                 "the DNSEndpoint has all requested records; see the DNSReady condition"
@@ -440,6 +443,11 @@ pub async fn write_domain_status(
             "DNSReady",
             Reason::NotChecked,
             "DNS records are not checked because dns.keyCheck is None in the RelayCluster",
+        ),
+        None if is_partial => conditions.set_unknown(
+            "DNSReady",
+            Reason::NotChecked,
+            "some records of outbound.dns are not checked; see the RecordsPublished condition",
         ),
         None => conditions.set(
             "DNSReady",

@@ -47,10 +47,8 @@ fn external_dns_publishes_a_new_domain_and_its_rotations() {
         );
 
         let spf = "v=spf1 ip4:192.0.2.25 -all";
-        let patch = json!({"spec": {"outbound": {"dns": {"dmarc": null, "spf": spf}}}});
         let relay = domain.relay;
-        let merge = ["--type=merge", "-p", &patch.to_string()];
-        relay.kubectl(&[&["patch", "relaydomain/direct"], &merge[..]].concat())?;
+        patch_dns(domain, &json!({"dmarc": null, "spf": spf}))?;
         wait_for_condition(domain, "RecordsPublished", "True")?;
         wait_for_condition(domain, "DNSReady", "True")?;
         relay.poll_until_ok("the SPF record has changed", hang_timeout(), || {
@@ -145,6 +143,41 @@ fn external_dns_keeps_the_cname_of_a_name_that_is_asked_for() {
         wait_for_condition(domain, "RecordsPublished", &conflict)?;
         clean_up(domain, &built)
     });
+}
+
+#[test]
+#[ignore = "needs the cluster of tests/cluster/up, and builds external-dns once"]
+fn external_dns_must_publish_the_spf_text_before_dns_is_ready() {
+    with_fast_clock("stale", |domain, unused_server| {
+        unused_server.stop();
+        let _server = start_name_server(domain, "");
+        let built = build_external_dns(domain)?;
+        let external_dns = start_external_dns(domain, &built, domain.name)?;
+        apply_domain(domain, "Direct")?;
+        // Rotations would make `DNSReady` false for another reason.
+        let annotation = format!("{}=600", FAST_CLOCK_ANNOTATION.0);
+        let annotate = ["annotate", "--overwrite", "relaydomain/stale", &annotation];
+        domain.relay.kubectl(&annotate)?;
+        wait_for_condition(domain, "DNSReady", "True")?;
+
+        drop(external_dns);
+        patch_dns(domain, &json!({"spf": "v=spf1 -all"}))?;
+        let alias = format!("spf._postroad.{}", domain.name);
+        let stale = format!("False RecordMissing DNS record {alias} does not have the expected");
+        wait_for_condition(domain, "DNSReady", &stale)?;
+        let _external_dns = start_external_dns(domain, &built, domain.name)?;
+        wait_for_condition(domain, "DNSReady", "True")?;
+        ensure!(domain.resolve_txt(&alias)? == ["v=spf1 -all"]);
+        clean_up(domain, &built)
+    });
+}
+
+/// Merges `dns` into the domain's `outbound.dns`.
+fn patch_dns(domain: &SigningTestDomain<'_>, dns: &Value) -> Result<()> {
+    let object = format!("relaydomain/{}", domain.resource_name);
+    let patch = json!({"spec": {"outbound": {"dns": dns}}}).to_string();
+    let arguments = ["patch", &object, "--type=merge", "-p", &patch];
+    domain.relay.kubectl(&arguments).map(drop)
 }
 
 fn wait_for_txt(domain: &SigningTestDomain<'_>, name: &str, expected: &[&str]) -> Result<()> {

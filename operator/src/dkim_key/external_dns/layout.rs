@@ -150,7 +150,8 @@ pub enum RecordObstacle {
     /// a second SPF record would make both invalid (RFC 7208 section 4.5).
     #[error(
         "{name} already has TXT records that the operator did not create; add include:{alias} to \
-         its SPF record, or if it has none, add the TXT record \"v=spf1 redirect={alias}\""
+         its SPF record before `all`, or if it has none, add the TXT record \
+         \"v=spf1 redirect={alias}\""
     )]
     ForeignSpf {
         /// The record's name.
@@ -196,6 +197,8 @@ pub struct PublicName {
     pub record: DnsRecord,
     /// How the record is checked.
     pub expected: Expected,
+    /// The operator's records that this one leads to. It works only if they are in DNS too.
+    pub targets: Vec<PublicName>,
     /// The CNAME at the name. Look it up if the name [is unclaimed](Self::is_unclaimed).
     pub cname: CnameAnswer,
     /// What the operator writes at the name. `None` if the domain's owner does.
@@ -207,8 +210,23 @@ impl PublicName {
         PublicName {
             record,
             expected,
+            targets: Vec::new(),
             cname: CnameAnswer::TempFail,
             endpoint,
+        }
+    }
+
+    /// Creates a name whose SPF record refers to `alias`, where the operator publishes `text`.
+    fn with_spf_reference(
+        record: DnsRecord,
+        alias: String,
+        text: &str,
+        endpoint: Option<Endpoint>,
+    ) -> PublicName {
+        let target = unchecked_record(&alias, "TXT", text, DnsPurpose::SPF);
+        PublicName {
+            targets: vec![PublicName::new(target, Expected::Text(text.into()), None)],
+            ..PublicName::new(record, Expected::SpfReference(alias), endpoint)
         }
     }
 
@@ -251,7 +269,7 @@ impl PublicName {
             }
             Expected::SpfReference(alias) => {
                 let is_present = match with_tag("v=spf1")[..] {
-                    [text] => spf_refers_to(text, alias),
+                    [text] => spf_evaluates(text, alias),
                     _ => false,
                 };
                 (is_present, found.is_empty())
@@ -325,7 +343,7 @@ impl Layout {
         layout.add_keys(request, domain);
         if domain == request.domain {
             layout.add_policies(request);
-        } else if spec.spf.is_some() || spec.dmarc.is_some() || spec.return_path.is_some() {
+        } else if has_policies(spec) {
             layout.obstacles.push(RecordObstacle::Wildcard);
         }
         let own = layout.own.iter().map(|endpoint| &endpoint.dns_name);
@@ -334,6 +352,11 @@ impl Layout {
             return Err(LayoutError::NameTooLong(name.clone()));
         }
         Ok(layout)
+    }
+
+    /// Returns whether some requested records have no name.
+    pub fn is_partial(&self) -> bool {
+        !self.obstacles.is_empty()
     }
 
     fn add_keys(&mut self, request: &PublishRequest<'_>, domain: &str) {
@@ -407,8 +430,10 @@ impl Layout {
             self.own
                 .push(Endpoint::new(&target, "TXT", &spf_redirect(&alias)));
             let record = unchecked_record(name, "CNAME", &target, DnsPurpose::MX);
-            self.public
-                .push(PublicName::new(record, Expected::SpfReference(alias), None));
+            let mut public = PublicName::with_spf_reference(record, alias, &records.spf, None);
+            let record = unchecked_record(name, "MX", &mx, DnsPurpose::MX);
+            public.targets.push(PublicName::new(record, expected, None));
+            self.public.push(public);
         }
     }
 
@@ -455,10 +480,8 @@ impl Layout {
         let is_direct = self.mode == DnsPublishMode::Direct;
         let record = unchecked_record(name, "TXT", &redirect, DnsPurpose::SPF);
         let endpoint = is_direct.then(|| Endpoint::new(name, "TXT", &redirect));
-        self.public.push(PublicName::new(
-            record,
-            Expected::SpfReference(alias),
-            endpoint,
+        self.public.push(PublicName::with_spf_reference(
+            record, alias, text, endpoint,
         ));
     }
 
@@ -506,6 +529,11 @@ impl Layout {
     }
 }
 
+/// Returns whether the domain asks for more than its DKIM records.
+pub fn has_policies(spec: &DomainDnsSpec) -> bool {
+    spec.spf.is_some() || spec.dmarc.is_some() || spec.return_path.is_some()
+}
+
 /// Returns the name below which only this domain publishes.
 fn base_name(request: &PublishRequest<'_>) -> Result<String, LayoutError> {
     let domain = strip_wildcard_prefix(request.domain);
@@ -546,6 +574,20 @@ pub fn spf_refers_to(record: &str, alias: &str) -> bool {
         let target = included.or(term.strip_prefix("redirect="));
         target.is_some_and(|target| target.trim_end_matches('.') == alias)
     })
+}
+
+/// Returns whether receivers that evaluate `record` reach `alias`. They ignore the mechanisms after
+/// `all`, and with it any redirect (RFC 7208 section 5.1).
+fn spf_evaluates(record: &str, alias: &str) -> bool {
+    let record = record.to_ascii_lowercase();
+    let terms: Vec<&str> = record.split(' ').collect();
+    let is_all = |term: &&str| term.trim_start_matches(['+', '-', '~', '?']) == "all";
+    match terms.iter().position(is_all) {
+        Some(end) => terms[..end]
+            .iter()
+            .any(|term| !term.starts_with("redirect=") && spf_refers_to(term, alias)),
+        None => spf_refers_to(&record, alias),
+    }
 }
 
 fn spf_redirect(alias: &str) -> String {

@@ -197,6 +197,8 @@ fn existing_records_are_left_alone() {
         (apex, &["v=spf1 mx -all"][..], false, true),
         (apex, &["site-verification=1"], false, true),
         (apex, &[included], false, false),
+        (apex, &[&format!("{redirect} -all")], false, true),
+        (apex, &[&included.replace("mx", "-ALL")], false, true),
         (apex, &[redirect, "site-verification=1"], false, false),
         (apex, &[redirect], true, false),
         (dmarc, &["v=DMARC1; p=reject"], false, true),

@@ -1,7 +1,7 @@
 //! Looks up what DNS has at the names of a domain's records.
 
 use dns::{AuthoritativeResolver, CnameAnswer, MxAnswer, TxtAnswer};
-use resource::KeyCheck;
+use resource::{DnsState, KeyCheck};
 
 use super::layout::{Expected, PublicName};
 use crate::dkim_key::verify::{DNS_LOOKUP_TIMEOUT, lookup_txt};
@@ -9,9 +9,24 @@ use crate::dkim_key::verify::{DNS_LOOKUP_TIMEOUT, lookup_txt};
 /// A label that no zone has, so that only a wildcard record answers for it.
 const UNUSED_LABEL: &str = "_unused";
 
-/// Looks up a name that receivers use, and stores the result in `public`. The record's state stays
-/// unknown if the lookup fails.
+/// Looks up a name that receivers use and, if it is correct, the records that it leads to.
 pub async fn look_up(resolver: &AuthoritativeResolver, check: KeyCheck, public: &mut PublicName) {
+    look_up_record(resolver, check, public).await;
+    if public.record.state != DnsState::Present {
+        public.targets.clear();
+    }
+    for target in &mut public.targets {
+        look_up_record(resolver, check, target).await;
+    }
+}
+
+/// Looks up one record, and stores the result in `public`. The record's state stays unknown if the
+/// lookup fails.
+async fn look_up_record(
+    resolver: &AuthoritativeResolver,
+    check: KeyCheck,
+    public: &mut PublicName,
+) {
     let name = &public.record.name;
     let found = match public.expected {
         // The key lifecycle has already looked up a key's record, unless `dns.keyCheck` is `None`.

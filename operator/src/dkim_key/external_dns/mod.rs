@@ -38,6 +38,8 @@ type DnsEndpoint = DynamicObject;
 pub struct Publication {
     /// The records for the domain's status.
     pub records: Vec<DnsRecord>,
+    /// Whether `records` lacks requested records, so that `DNSReady` cannot be true.
+    pub is_partial: bool,
     /// Why some or all records were not handed to external-dns.
     pub failure: Option<(Reason, String)>,
 }
@@ -108,7 +110,11 @@ pub async fn publish(
             Err(error @ WriteError::Request(_)) => Some((Reason::Rejected, error.to_string())),
         };
         let records = keys;
-        return Ok(Some(Publication { records, failure }));
+        return Ok(Some(Publication {
+            records,
+            is_partial: false,
+            failure,
+        }));
     };
     let (namespace, _) = namespace_and_name(domain)?;
     let return_path = return_path_domain(domain);
@@ -136,10 +142,12 @@ pub async fn publish(
             };
             return Ok(Some(Publication {
                 records: keys,
+                is_partial: layout::has_policies(spec),
                 failure: Some((reason, error.to_string())),
             }));
         }
     };
+    let is_partial = layout.is_partial();
     let check = cluster.spec.dns.key_check;
     let lookups = layout.public.iter_mut();
     join_all(lookups.map(|name| look_up(&resolver, check, name))).await;
@@ -151,8 +159,12 @@ pub async fn publish(
         Err(error @ WriteError::Foreign(_)) => Some((Reason::RecordConflict, error.to_string())),
         Err(error @ WriteError::Request(_)) => Some((Reason::Rejected, error.to_string())),
     };
-    let records = layout.public.into_iter().map(status_record).collect();
-    Ok(Some(Publication { records, failure }))
+    let records = layout.public.into_iter().flat_map(status_records).collect();
+    Ok(Some(Publication {
+        records,
+        is_partial,
+        failure,
+    }))
 }
 
 /// Returns whether the name `return_path` belongs to another accepted RelayDomain, whose domain is
@@ -186,6 +198,18 @@ fn describe_obstacles(obstacles: &[RecordObstacle]) -> Option<(Reason, String)> 
     };
     let texts: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
     Some((reason, texts.join("; ")))
+}
+
+/// Returns a name's record, and those of its targets that are not correct. The others are not
+/// listed, because people create the records of a delegated domain from the list.
+fn status_records(mut public: PublicName) -> Vec<DnsRecord> {
+    let mut targets = std::mem::take(&mut public.targets);
+    targets.retain(|target| target.record.state != DnsState::Present);
+    [public]
+        .into_iter()
+        .chain(targets)
+        .map(status_record)
+        .collect()
 }
 
 fn status_record(public: PublicName) -> DnsRecord {
