@@ -11,7 +11,7 @@ cluster: {}
 #   tracing: {env: [{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.monitoring.svc:4318"}]}
 # Client networks that RelayDomains may allow to relay; their own networks must lie within these. Most clusters need this setting:
 #   access: {networks: [10.0.0.0/8]}
-# Zones in which the operator may publish records through external-dns (see docs/guides/publish-dns.md):
+# Zones in which to publish records through external-dns. The operator's chart must allow them too (see docs/guides/publish-dns.md):
 #   dns: {publishZones: [shop.example], delegationZone: relay.example}
 # Rate limits for mailbox providers, tenant weights, and rules for SMTP replies. Reply codes must be quoted:
 #   pacing:

@@ -20,6 +20,12 @@ watch:
   # Restrict the operator and its RBAC permissions to this namespace. If empty, the operator watches all namespaces.
   namespace: ""
 
+dns:
+  # The zones in which namespaces may publish records through external-dns (see docs/guides/publish-dns.md). For example:
+  #   - {name: shop.example, namespaces: [shop]}    # RelayDomains in the namespace shop
+  #   - {name: relay.example, tenantsOf: [mail]}    # RelayDomains that a RelayCluster in the namespace mail accepts
+  zones: []
+
 crds:
   # Install and upgrade the CRDs with this chart.
   enabled: true

@@ -23,6 +23,7 @@ use crate::conditions::sanitize_message;
 use crate::error::{Error, ReconcileBackoff};
 use crate::index::ResourceIndex;
 use crate::names;
+use crate::settings::{Grant, Run};
 
 /// Lifetime of the operator's client certificates. They are renewed at half of it.
 const CLIENT_CERT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -39,7 +40,9 @@ pub struct ControllerContext {
     pub node_image: String,
     /// Architectures on which nodes may run; empty for any.
     pub node_architectures: Vec<String>,
-    /// Whether test annotations may speed up the clock. See [`crate::settings::Run::test_clock`].
+    /// Who may publish records in which DNS zone.
+    pub dns_zones: Vec<Grant>,
+    /// Whether test annotations may speed up the clock. See [`Run::test_clock`].
     pub test_clock: bool,
     /// Backoff state for failed reconciles.
     pub backoff: ReconcileBackoff,
@@ -81,25 +84,22 @@ struct CachedQueueClient {
 }
 
 impl ControllerContext {
-    /// Creates the context. `state` is an empty directory for the operator's client certificates
-    /// and keys.
+    /// Creates the context.
     pub fn new(
         client: Client,
-        node_image: String,
-        node_architectures: Vec<String>,
-        test_clock: bool,
+        settings: &Run,
         recorder: Recorder,
-        state: PathBuf,
         index: ResourceIndex,
     ) -> ControllerContext {
         ControllerContext {
             client,
-            node_image,
-            node_architectures,
-            test_clock,
+            node_image: settings.node_image.clone(),
+            node_architectures: settings.node_architectures.clone(),
+            dns_zones: settings.dns_zones.clone(),
+            test_clock: settings.test_clock,
             backoff: ReconcileBackoff::default(),
             recorder,
-            state_dir: state,
+            state_dir: settings.state.clone(),
             queues: Mutex::new(HashMap::new()),
             index,
             caches: CacheTypeMap::default(),

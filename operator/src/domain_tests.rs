@@ -176,6 +176,8 @@ impl Fixture {
         let mut context = test_context(Client::new(router, "mail"));
         let (store, key_index) = reflector::store();
         context.index.keys = store;
+        let zones = ["example.com=mail", "relay.example=tenants-of:mail"];
+        context.dns_zones = zones.map(|zone| zone.parse().unwrap()).into();
         Fixture {
             server,
             context: Arc::new(context),
@@ -417,6 +419,44 @@ async fn records_are_published_revoked_and_withdrawn() {
     fixture.deliver_watches();
     assert_eq!(fixture.reconcile_records().await, None);
     assert!(!fixture.server.lock().objects.contains_key(DNS_ENDPOINT));
+}
+
+#[tokio::test]
+async fn without_a_grant_records_are_neither_published_nor_withdrawn() {
+    let (mut fixture, _) = Fixture::with_pending_key().await;
+    fixture.server.lock().has_external_dns = true;
+    let grant = |fixture: &mut Fixture, zone: &str| {
+        Arc::get_mut(&mut fixture.context).unwrap().dns_zones = vec![zone.parse().unwrap()];
+    };
+    let published = |fixture: &Fixture| fixture.server.lock().objects.get(DNS_ENDPOINT).cloned();
+    for zone in [
+        "example.com=other",
+        "ample.com=mail",
+        "a.shop.example.com=mail",
+    ] {
+        grant(&mut fixture, zone);
+        for mode in ["Direct", "Delegated"] {
+            fixture.set_dns(json!({"mode": mode}));
+            assert_eq!(fixture.reconcile_records().await.unwrap(), "ZoneNotAllowed");
+            assert_eq!(published(&fixture), None);
+        }
+    }
+    grant(&mut fixture, "shop.example.com=mail");
+    fixture.set_dns(json!({"dmarc": "v=DMARC1; p=none"}));
+    assert_eq!(fixture.reconcile_records().await.unwrap(), "AsDeclared");
+    let before = published(&fixture);
+
+    grant(&mut fixture, "relay.example=mail");
+    for dns in [json!({}), json!({"mode": "Delegated"}), Value::Null] {
+        fixture.set_dns(dns);
+        assert_eq!(fixture.reconcile_records().await.unwrap(), "ZoneNotAllowed");
+        assert_eq!(published(&fixture), before);
+    }
+    let status = fixture.server.lock().objects[DOMAIN]["status"].to_string();
+    assert!(
+        status.contains("{name: shop.example.com, namespaces: [mail]}"),
+        "{status}"
+    );
 }
 
 #[tokio::test]

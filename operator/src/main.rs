@@ -2,7 +2,7 @@
 //! configuration.
 //!
 //! ```text
-//! settings.rs       settings from the command line and the environment
+//! settings/         the command line and the environment, with what each namespace may use
 //! lease.rs          leader election
 //! controllers.rs    sets up the controllers and their watches
 //! watch_mapping.rs  maps changes of related objects to reconciles
@@ -166,18 +166,9 @@ async fn run(settings: Run) -> anyhow::Result<()> {
             // If the election ended before it was won, its task reports the cause.
             return Ok(());
         }
-        let with = |index| {
-            ControllerContext::new(
-                client.clone(),
-                settings.node_image,
-                settings.node_architectures,
-                settings.test_clock,
-                recorder,
-                settings.state,
-                index,
-            )
-        };
-        controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
+        let with = |index| ControllerContext::new(client.clone(), &settings, recorder, index);
+        let namespace = settings.watch_namespace.clone();
+        controllers::run(client.clone(), with, namespace, stop.clone()).await
     };
     tokio::select! {
         outcome = work => outcome?,

@@ -338,7 +338,7 @@ spec:
                   publishZones:
                     description: |-
                       Zones that external-dns manages, like `shop.example`. RelayDomains in these zones may have
-                      their records published with `outbound.dns`.
+                      their records published with `outbound.dns`, if the operator's settings allow it too.
                     items:
                       maxLength: 253
                       pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$

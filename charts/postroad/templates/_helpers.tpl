@@ -32,6 +32,16 @@
 {{- with $affinity }}{{ toYaml . }}{{ end -}}
 {{- end -}}
 
+{{- /* A list of grants in the values, as the operator's flags take it. */ -}}
+{{- define "postroad.grants" -}}
+{{- $all := list -}}
+{{- range $grant := . -}}
+  {{- range $grant.namespaces }}{{ $all = append $all (printf "%s=%s" $grant.name .) }}{{ end -}}
+  {{- range $grant.tenantsOf }}{{ $all = append $all (printf "%s=tenants-of:%s" $grant.name .) }}{{ end -}}
+{{- end -}}
+{{- join "," $all -}}
+{{- end -}}
+
 {{- define "postroad.name" -}}
 {{ .Release.Name | trunc 50 | trimSuffix "-" }}-operator
 {{- end -}}

@@ -58,6 +58,10 @@ spec:
         {{- with .Values.image.architectures }}
         - {name: POSTROAD_NODE_ARCHITECTURES, value: {{ join "," . | quote }}}
         {{- end }}
+        {{- /* With --reuse-values, the sections that an earlier chart did not have are missing. */}}
+        {{- with include "postroad.grants" (.Values.dns).zones }}
+        - {name: POSTROAD_DNS_ZONES, value: {{ quote . }}}
+        {{- end }}
         - {name: POSTROAD_GATEWAY_PORT, value: "9091"}
         ports:
         - {name: admin, containerPort: 9090, protocol: TCP}

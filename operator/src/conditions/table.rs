@@ -301,6 +301,6 @@ reasons! {
     VolumeNotBound: "A queue pod's PersistentVolumeClaim is not bound to a volume, for example because the Kubernetes cluster has no default StorageClass.",
         "Mark a StorageClass as the default, or create the StorageClass that the claim references. `kubectl describe pvc` shows provisioner errors.";
     Working: "The operator is applying the change described in the condition message.", "";
-    ZoneNotAllowed: "The RelayCluster has no zone in which the domain's records may be published.",
-        "Add the domain's zone to `spec.dns.publishZones` of the RelayCluster, or set `spec.dns.delegationZone`.";
+    ZoneNotAllowed: "The operator's settings or the RelayCluster do not allow the zone of the domain's records. Existing records stay as they are.",
+        "Follow the instructions in the condition message. See [allow zones](../guides/publish-dns.md#allow-zones).";
 }

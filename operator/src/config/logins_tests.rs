@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::*;
 use crate::index::ResourceIndex;
+use crate::settings::{Cli, Command};
 
 fn secret_with_data(data: &[(&str, &str)]) -> Secret {
     let to_bytes = |text: &str| ByteString(text.as_bytes().into());
@@ -212,15 +213,11 @@ pub fn test_context(client: Client) -> ControllerContext {
         synced: Arc::default(),
     };
     let recorder = Recorder::new(client.clone(), reporter);
-    ControllerContext::new(
-        client,
-        String::new(),
-        Vec::new(),
-        false,
-        recorder,
-        "".into(),
-        index,
-    )
+    let line = "postroad-operator run --node-image= --namespace=postroad-system --pod=test";
+    let Command::Run(settings) = <Cli as clap::Parser>::parse_from(line.split(' ')).command else {
+        panic!("the command is `run`");
+    };
+    ControllerContext::new(client, &settings, recorder, index)
 }
 
 /// Secrets of rejected resources must not be read. Otherwise a rejected tenant could make the

@@ -16,7 +16,7 @@ use super::external_dns::{self, Publication, RECORDS_PUBLISHED_CONDITION};
 use super::observe::{ObservedDkimKey, ObservedDkimKeys};
 use super::provision::KeyOwningDomain;
 use super::publish;
-use crate::conditions::{ConditionsBuilder, Reason, find, format_timestamp};
+use crate::conditions::{ConditionsBuilder, Reason, find, format_timestamp, has_message};
 use crate::context::ControllerContext;
 use crate::deletion::delete;
 use crate::error::Error;
@@ -431,6 +431,16 @@ pub async fn write_domain_status(
                  retired and no SPF record refers to it"
             };
             let (reason, text) = failure.unwrap_or((Reason::AsDeclared, text.into()));
+            let old = find(&before.conditions, RECORDS_PUBLISHED_CONDITION);
+            // Mail keeps flowing, so nothing else shows that records have stopped being updated.
+            if reason == Reason::ZoneNotAllowed && !old.is_some_and(|old| has_message(old, &text)) {
+                let (namespace, name) = crate::namespace_and_name(domain)?;
+                tracing::warn!(namespace, domain = name, "{text}");
+                let reason = reason.status_string();
+                context
+                    .publish_warning_event(domain, &reason, text.clone())
+                    .await;
+            }
             conditions.set(RECORDS_PUBLISHED_CONDITION, is_complete, reason, text);
             records
         }

@@ -40,7 +40,12 @@ const INVALID_VALUES_AND_ERRORS: [(&str, &str); 3] = [
 ];
 
 /// Each case is a chart, its `--set` values, and text that the rendered output must contain.
-const RENDER_CASES: [(&str, &str, &str); 14] = [
+const RENDER_CASES: [(&str, &str, &str); 15] = [
+    (
+        CHART_NAMES[0],
+        "dns.zones[0].name=a.test,dns.zones[0].namespaces={a,b},dns.zones[0].tenantsOf={c}",
+        "POSTROAD_DNS_ZONES, value: \"a.test=a,a.test=b,a.test=tenants-of:c\"",
+    ),
     (
         CHART_NAMES[0],
         "image.pullPolicy=Always",

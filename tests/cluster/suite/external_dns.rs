@@ -14,8 +14,8 @@ use test_support::knot::UPDATE_KEY;
 use crate::dkim::{
     FAST_CLOCK_ANNOTATION, Knot, NAME_SERVER_IP, SigningTestDomain, TEST_HOST_CIDR, with_fast_clock,
 };
-use crate::smtp;
 use crate::traffic::wait_until_accepted_from;
+use crate::{operator, smtp};
 
 const DELEGATION_ZONE: &str = "keys.signed.test";
 /// On this clock a day takes a second, so keys rotate by themselves every 30 seconds.
@@ -238,9 +238,18 @@ fn start_external_dns(domain: &SigningTestDomain<'_>, built: &str, zone: &str) -
     Process::start("external-dns", command.arg(cluster.dir.join("admin.conf")))
 }
 
-/// Creates the RelayDomain, which asks for every kind of record.
+/// Restarts the operator with these grants, such as `ZONE=NAMESPACE`.
+fn allow_zones(domain: &SigningTestDomain<'_>, grants: &str) -> Result<()> {
+    operator::restart_with_env(domain.relay, &format!("POSTROAD_DNS_ZONES={grants}"))
+}
+
+/// Allows both zones, and creates the RelayDomain, which asks for every kind of record.
 fn apply_domain(domain: &SigningTestDomain<'_>, mode: &str) -> Result<()> {
     let relay = domain.relay;
+    allow_zones(
+        domain,
+        &format!("{}=mail,{DELEGATION_ZONE}=tenants-of:mail", domain.name),
+    )?;
     domain.delete_old_keys()?;
     let dns = json!({"publishZones": [domain.name], "delegationZone": DELEGATION_ZONE});
     let spec = json!({"access": {"networks": [TEST_HOST_CIDR]}, "dns": dns});

@@ -21,8 +21,12 @@ pub const CRASH_AFTER_WRITES: &str = "POSTROAD_FAIL_POINTS=all";
 /// Environment setting that makes the operator honour the annotation that speeds up a domain's DKIM
 /// key clock.
 pub const ENABLE_TEST_CLOCK_ENV: &str = "POSTROAD_TEST_CLOCK=true";
-/// `kubectl set env` arguments that unset the operator's fail point and test clock variables.
-const UNSET_TEST_ENV: [&str; 2] = ["POSTROAD_FAIL_POINTS-", "POSTROAD_TEST_CLOCK-"];
+/// `kubectl set env` arguments that unset the variables that tests set.
+const UNSET_TEST_ENV: &[&str] = &[
+    "POSTROAD_FAIL_POINTS-",
+    "POSTROAD_TEST_CLOCK-",
+    "POSTROAD_DNS_ZONES-",
+];
 
 /// Restarts the operator with `variable` in its environment.
 pub fn restart_with_env(relay: &Relay<'_>, variable: &str) -> Result<()> {
@@ -31,7 +35,7 @@ pub fn restart_with_env(relay: &Relay<'_>, variable: &str) -> Result<()> {
 
 /// Restores the operator's environment to the chart's defaults.
 pub fn reset_env(relay: &Relay<'_>) -> Result<()> {
-    set_env(relay, &UNSET_TEST_ENV)
+    set_env(relay, UNSET_TEST_ENV)
 }
 
 fn set_env(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {

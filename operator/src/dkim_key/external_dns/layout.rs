@@ -67,6 +67,15 @@ impl Endpoint {
             targets: vec![target],
         }
     }
+
+    /// Returns the domain or delegation zone of the record: its name without the service labels,
+    /// such as `_dmarc`, and what precedes them.
+    pub fn zone(&self) -> &str {
+        let Some((_, service)) = self.dns_name.rsplit_once('_') else {
+            return &self.dns_name;
+        };
+        service.split_once('.').map_or("", |(_, zone)| zone)
+    }
 }
 
 /// A domain's request to publish its records.
@@ -318,6 +327,8 @@ impl PublicName {
 pub struct Layout {
     /// The name below which only this domain publishes.
     base: String,
+    /// The name that has all of the records below it: the domain, or the delegation zone.
+    pub zone: String,
     mode: DnsPublishMode,
     /// The records below `base`.
     own: Vec<Endpoint>,
@@ -333,8 +344,10 @@ impl Layout {
     /// Fails if the cluster does not allow the request, or a name would be invalid.
     pub fn new(request: &PublishRequest<'_>) -> Result<Layout, LayoutError> {
         let (domain, spec) = (strip_wildcard_prefix(request.domain), request.spec);
+        let (base, zone) = base_name_and_zone(request)?;
         let mut layout = Layout {
-            base: base_name(request)?,
+            base,
+            zone: zone.into(),
             mode: spec.mode,
             own: Vec::new(),
             public: Vec::new(),
@@ -534,8 +547,8 @@ pub fn has_policies(spec: &DomainDnsSpec) -> bool {
     spec.spf.is_some() || spec.dmarc.is_some() || spec.return_path.is_some()
 }
 
-/// Returns the name below which only this domain publishes.
-fn base_name(request: &PublishRequest<'_>) -> Result<String, LayoutError> {
+/// Returns the name below which only this domain publishes, and [`Layout::zone`].
+fn base_name_and_zone<'a>(request: &PublishRequest<'a>) -> Result<(String, &'a str), LayoutError> {
     let domain = strip_wildcard_prefix(request.domain);
     if domain == MATCH_ALL_WILDCARD || domain.contains('_') {
         return Err(LayoutError::NotAHostName(request.domain.into()));
@@ -544,7 +557,7 @@ fn base_name(request: &PublishRequest<'_>) -> Result<String, LayoutError> {
         DnsPublishMode::Direct => {
             let mut zones = request.cluster.publish_zones.iter();
             if zones.any(|zone| is_within(domain, zone)) {
-                Ok(format!("{PUBLISHED_RECORDS_DNS_LABEL}.{domain}"))
+                Ok((format!("{PUBLISHED_RECORDS_DNS_LABEL}.{domain}"), domain))
             } else {
                 Err(LayoutError::ZoneNotListed(domain.into()))
             }
@@ -556,7 +569,10 @@ fn base_name(request: &PublishRequest<'_>) -> Result<String, LayoutError> {
             // inherit its CNAMEs. It leaves out the cluster's id, so that the CNAMEs still work
             // after the cluster is reinstalled.
             let token = digest_dns_label(&format!("{}/{domain}", request.namespace));
-            Ok(format!("{token}.{PUBLISHED_RECORDS_DNS_LABEL}.{zone}"))
+            Ok((
+                format!("{token}.{PUBLISHED_RECORDS_DNS_LABEL}.{zone}"),
+                zone,
+            ))
         }
     }
 }

@@ -57,8 +57,27 @@ enum WriteError {
          delete or rename it"
     )]
     Foreign(String),
+    #[error(
+        "the operator's settings do not let namespace {namespace} publish DNS records in {zone}, \
+         so existing records stay as they are; ask the operator's administrator to add \
+         {{name: {zone}, namespaces: [{namespace}]}} to dns.zones of its chart"
+    )]
+    NotGranted { namespace: String, zone: String },
     #[error("failed to read or write the DNSEndpoint: {0}")]
     Request(Error),
+}
+
+impl WriteError {
+    /// Returns the reason and message of the `RecordsPublished` condition.
+    fn into_failure(self) -> (Reason, String) {
+        let reason = match self {
+            WriteError::CrdMissing => Reason::ExternalDNSMissing,
+            WriteError::Foreign(_) => Reason::RecordConflict,
+            WriteError::NotGranted { .. } => Reason::ZoneNotAllowed,
+            WriteError::Request(_) => Reason::Rejected,
+        };
+        (reason, self.to_string())
+    }
 }
 
 impl From<kube::Error> for WriteError {
@@ -98,6 +117,7 @@ pub async fn publish(
     let resolver = context.authoritative_resolver(&cluster.spec.dns.resolvers)?;
     let writer = DnsEndpointWriter {
         dns_endpoints: dns_endpoints(&context.client, domain),
+        context,
         resolver: &resolver,
         domain,
         cluster,
@@ -107,7 +127,7 @@ pub async fn publish(
         let failure = match writer.withdraw().await {
             Ok(true) | Err(WriteError::CrdMissing | WriteError::Foreign(_)) => return Ok(None),
             Ok(false) => None,
-            Err(error @ WriteError::Request(_)) => Some((Reason::Rejected, error.to_string())),
+            Err(error) => Some(error.into_failure()),
         };
         let records = keys;
         return Ok(Some(Publication {
@@ -153,11 +173,7 @@ pub async fn publish(
     join_all(lookups.map(|name| look_up(&resolver, check, name))).await;
     let failure = match writer.write(&mut layout).await {
         Ok(obstacles) => describe_obstacles(&obstacles),
-        Err(error @ WriteError::CrdMissing) => {
-            Some((Reason::ExternalDNSMissing, error.to_string()))
-        }
-        Err(error @ WriteError::Foreign(_)) => Some((Reason::RecordConflict, error.to_string())),
-        Err(error @ WriteError::Request(_)) => Some((Reason::Rejected, error.to_string())),
+        Err(error) => Some(error.into_failure()),
     };
     let records = layout.public.into_iter().flat_map(status_records).collect();
     Ok(Some(Publication {
@@ -255,6 +271,7 @@ fn written_records(object: &DnsEndpoint) -> Vec<Endpoint> {
 /// Reads and writes the DNSEndpoint of one domain.
 struct DnsEndpointWriter<'a> {
     dns_endpoints: Api<DnsEndpoint>,
+    context: &'a ControllerContext,
     resolver: &'a AuthoritativeResolver,
     domain: &'a RelayDomain,
     cluster: &'a RelayCluster,
@@ -265,8 +282,10 @@ struct DnsEndpointWriter<'a> {
 impl DnsEndpointWriter<'_> {
     /// Creates or updates the DNSEndpoint, and returns why any records were left out.
     async fn write(&self, layout: &mut Layout) -> Result<Vec<RecordObstacle>, WriteError> {
+        self.check_granted(&layout.zone)?;
         let existing = self.read().await?;
         let written = existing.as_ref().map(written_records).unwrap_or_default();
+        self.check_all_granted(&written)?;
         let check = self.cluster.spec.dns.key_check;
         let unclaimed = layout.public.iter_mut();
         let unclaimed = unclaimed.filter(|public| public.is_unclaimed(&written));
@@ -296,6 +315,7 @@ impl DnsEndpointWriter<'_> {
             return Ok(true);
         };
         let written = written_records(&existing);
+        self.check_all_granted(&written)?;
         let endpoints = self.with_needed_leftovers(Vec::new(), &written).await;
         if endpoints.is_empty() {
             let deleted = delete(&self.dns_endpoints, &existing.name_any()).await;
@@ -304,6 +324,24 @@ impl DnsEndpointWriter<'_> {
             self.update(&existing, &endpoints).await?;
         }
         Ok(endpoints.is_empty())
+    }
+
+    /// Fails unless the operator's settings let the domain's namespace publish at and below `name`.
+    fn check_granted(&self, name: &str) -> Result<(), WriteError> {
+        let namespace = self.domain.namespace().unwrap_or_default();
+        let home = self.cluster.namespace().unwrap_or_default();
+        let mut zones = self.context.dns_zones.iter();
+        if zones.any(|zone| zone.covers(&namespace, &home) && layout::is_within(name, &zone.name)) {
+            return Ok(());
+        }
+        let zone = name.into();
+        Err(WriteError::NotGranted { namespace, zone })
+    }
+
+    /// Fails unless the namespace may still change or withdraw all of these records.
+    fn check_all_granted(&self, written: &[Endpoint]) -> Result<(), WriteError> {
+        let mut zones = written.iter().map(Endpoint::zone);
+        zones.try_for_each(|zone| self.check_granted(zone))
     }
 
     /// Reads the DNSEndpoint. Fails if the operator did not create it for this domain.

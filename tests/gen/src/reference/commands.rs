@@ -5,7 +5,7 @@ use clap::{Arg, Command, CommandFactory};
 use super::{markdown_table, page_header, sort_rows_by_name};
 
 #[allow(dead_code, reason = "only its commands are printed here")]
-#[path = "../../../../operator/src/settings.rs"]
+#[path = "../../../../operator/src/settings/mod.rs"]
 mod operator;
 
 #[path = "../../../../crates/postroad/src/exit_code.rs"]
@@ -17,7 +17,7 @@ const SHARED_FLAG_THRESHOLD: usize = 6;
 
 pub fn render_page() -> String {
     let mut page = page_header(
-        "`crates/process/settings` and `operator/src/settings.rs`",
+        "`crates/process/settings` and `operator/src/settings`",
         "Commands",
         "Every node flag can also be set with an environment variable; the flag takes precedence. \
          Separate multiple values with commas. Sizes accept the units KiB, MiB,\nGiB and TiB. \

@@ -6,8 +6,14 @@ use std::fs;
 use std::path::Path;
 
 /// First lines of snippets that configure other programs.
-const NON_POSTROAD_SNIPPET_PREFIXES: &[&str] =
-    &["apiVersion: v1", "transport_socket:", "global:", "volumes:"];
+const NON_POSTROAD_SNIPPET_PREFIXES: &[&str] = &[
+    "apiVersion: v1",
+    "transport_socket:",
+    "global:",
+    "volumes:",
+    "dns:\n  zones:",
+    "certManager:",
+];
 
 /// YAML of the RelayDomain that the manual's SubmissionAccount snippets send from.
 const ACCOUNT_SENDER_DOMAIN_YAML: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\

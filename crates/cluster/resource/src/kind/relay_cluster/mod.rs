@@ -427,7 +427,7 @@ pub struct Dns {
     /// Where a DKIM record must be visible before its key is used for signing.
     pub key_check: KeyCheck,
     /// Zones that external-dns manages, like `shop.example`. RelayDomains in these zones may have
-    /// their records published with `outbound.dns`.
+    /// their records published with `outbound.dns`, if the operator's settings allow it too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",

@@ -5,6 +5,10 @@ use std::net::SocketAddr;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+mod grant;
+
+pub use grant::Grant;
+
 /// Kubernetes operator for Postroad. Manages pools, queue membership, certificates and
 /// configuration.
 #[derive(Debug, Parser)]
@@ -48,6 +52,15 @@ pub struct Run {
     /// Watch only this namespace [default: all]
     #[arg(long, env = "POSTROAD_WATCH_NAMESPACE", value_name = "NAME")]
     pub watch_namespace: Option<String>,
+    /// DNS zones in which the RelayDomains of a namespace may publish records. Write
+    /// ZONE=tenants-of:NAMESPACE for all that the namespace's RelayClusters accept [default: none]
+    #[arg(
+        long,
+        env = "POSTROAD_DNS_ZONES",
+        value_delimiter = ',',
+        value_name = "ZONE=NAMESPACE"
+    )]
+    pub dns_zones: Vec<Grant>,
     /// Directory for the operator's own certificates, which are generated at each start
     #[arg(
         long,
