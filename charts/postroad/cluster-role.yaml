@@ -107,7 +107,7 @@
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
   verbs: [list, watch, create, patch, delete]
-# Read namespace labels to check which namespaces a RelayCluster allows.
+# Check which namespaces a RelayCluster allows, and which are being deleted.
 - apiGroups: [""]
   resources: [namespaces]
   verbs: [get]
@@ -130,7 +130,7 @@
 # Publish the DNS records of domains that specify outbound.dns.
 - apiGroups: ["externaldns.k8s.io"]
   resources: [dnsendpoints]
-  verbs: [get, create, patch, delete]
+  verbs: [get, list, create, patch, delete]
 # Publish Kubernetes events.
 - apiGroups: ["events.k8s.io"]
   resources: [events]

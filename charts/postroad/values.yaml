@@ -25,6 +25,8 @@ dns:
   #   - {name: shop.example, namespaces: [shop]}    # RelayDomains in the namespace shop
   #   - {name: relay.example, tenantsOf: [mail]}    # RelayDomains that a RelayCluster in the namespace mail accepts
   zones: []
+  # Namespace of the DNSEndpoints; defaults to the release's. external-dns must watch it, and deleting it withdraws all records.
+  namespace: ""
 
 crds:
   # Install and upgrade the CRDs with this chart.

@@ -42,6 +42,8 @@ pub struct ControllerContext {
     pub node_architectures: Vec<String>,
     /// Who may publish records in which DNS zone.
     pub dns_zones: Vec<Grant>,
+    /// The namespace of the DNSEndpoints.
+    pub dns_namespace: String,
     /// Whether test annotations may speed up the clock. See [`Run::test_clock`].
     pub test_clock: bool,
     /// Backoff state for failed reconciles.
@@ -91,11 +93,16 @@ impl ControllerContext {
         recorder: Recorder,
         index: ResourceIndex,
     ) -> ControllerContext {
+        let dns_namespace = settings
+            .dns_namespace
+            .as_ref()
+            .unwrap_or(&settings.namespace);
         ControllerContext {
             client,
             node_image: settings.node_image.clone(),
             node_architectures: settings.node_architectures.clone(),
             dns_zones: settings.dns_zones.clone(),
+            dns_namespace: dns_namespace.clone(),
             test_clock: settings.test_clock,
             backoff: ReconcileBackoff::default(),
             recorder,

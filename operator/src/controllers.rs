@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::ControllerContext;
-use crate::dkim_key::KeyObjectCache;
+use crate::dkim_key::{KeyObjectCache, copy_original_endpoints};
 use crate::error::Error;
 use crate::index;
 use crate::lookup::RelayClusterCache;
@@ -182,8 +182,10 @@ pub async fn run(
     let queues = run_queue_controller(&watches, &context, &stop);
     let left =
         queue_pool::orphans::run_orphan_cleanup(watches.api(), context.clone(), stop.clone());
+    let copies = copy_original_endpoints(&context, watches.namespace.as_deref());
+    let copies = stop.run_until_cancelled(copies);
     tokio::join!(
-        clusters, configs, accounts, sinks, edges, deliveries, queues, keys, left
+        clusters, configs, accounts, sinks, edges, deliveries, queues, keys, left, copies
     );
     Ok(())
 }

@@ -21,13 +21,16 @@ use tokio::net::UdpSocket;
 use crate::conditions::find;
 use crate::config::test_context;
 use crate::context::ControllerContext;
-use crate::dkim_key::KeyObjectCache;
+use crate::dkim_key::{KeyObjectCache, copy_original_endpoints};
 use crate::lookup::RelayClusterCache;
 use crate::{domain, names};
 
 const CLUSTER: &str = "relayclusters/postroad";
 const DOMAIN: &str = "relaydomains/shop";
-const DNS_ENDPOINT: &str = "dnsendpoints/postroad-shop";
+const NAMESPACE: &str = "namespaces/mail";
+const DNS_ENDPOINT: &str = "dnsendpoints/mail.shop";
+/// The DNSEndpoint as release 3 named it.
+const ORIGINAL_DNS_ENDPOINT: &str = "dnsendpoints/postroad-shop";
 
 /// The objects of one namespace by `resource/name`, and the requests so far.
 #[derive(Default)]
@@ -44,7 +47,9 @@ impl ApiServer {
         let metadata = &mut object["metadata"];
         metadata["name"] = json!(path.split_once('/').unwrap().1);
         metadata["namespace"] = json!("mail");
-        metadata["uid"] = json!(path);
+        if metadata["uid"].is_null() {
+            metadata["uid"] = json!(path);
+        }
         metadata["resourceVersion"] = json!(self.version.to_string());
         self.objects.insert(path.into(), object.clone());
         object
@@ -65,7 +70,8 @@ impl ApiServer {
     }
 
     fn respond(&mut self, method: &str, uri: &Uri, body: &str) -> Result<Value, StatusCode> {
-        let path = uri.path().split_once("/namespaces/mail/").unwrap().1;
+        let path = uri.path().split_once("/namespaces/mail/");
+        let path = path.map_or(NAMESPACE, |(_, path)| path);
         let path = path.trim_end_matches("/status");
         let resource = path.split('/').next().unwrap();
         let verb = if method == "GET" && path == resource {
@@ -80,7 +86,15 @@ impl ApiServer {
         }
         if verb == "LIST" {
             let mut items: Vec<Value> = self.all(resource);
-            items.retain(|item| item["metadata"]["labels"][names::RELAY_DOMAIN_LABEL] == "shop");
+            let query = uri
+                .query()
+                .unwrap_or_default()
+                .replace("%2F", "/")
+                .replace("%3D", "=");
+            if let Some((_, selector)) = query.split_once("labelSelector=") {
+                let (label, value) = selector.split_once('=').unwrap_or((selector, ""));
+                items.retain(|item| item["metadata"]["labels"][label] == value);
+            }
             return Ok(json!({"metadata": {}, "items": items}));
         }
         if verb == "POST" {
@@ -100,7 +114,7 @@ impl ApiServer {
             ("GET", _) => found,
             ("DELETE", _) => self.objects.remove(path).unwrap(),
             ("PATCH", "events" | "secrets") => found,
-            ("PATCH", "dnsendpoints") => self.store(path, body),
+            ("PATCH", "dnsendpoints") => self.store(path, crate::ssa::without_nulls(body)),
             _ => self.change(path, |object| {
                 object["status"] = body["status"].clone();
                 if path == DOMAIN {
@@ -149,6 +163,7 @@ impl Fixture {
             "publishZones": ["example.com"], "delegationZone": "relay.example",
         });
         let mut server = ApiServer::default();
+        server.store(NAMESPACE, json!({}));
         server.store(
             CLUSTER,
             json!({"spec": {"access": {"domainOwnership": "Trust"}, "dns": dns}}),
@@ -177,6 +192,7 @@ impl Fixture {
         let (store, key_index) = reflector::store();
         context.index.keys = store;
         let zones = ["example.com=mail", "relay.example=tenants-of:mail"];
+        context.dns_namespace = "mail".into();
         context.dns_zones = zones.map(|zone| zone.parse().unwrap()).into();
         Fixture {
             server,
@@ -194,6 +210,20 @@ impl Fixture {
         fixture.deliver_watches();
         let key = fixture.server.lock().all::<DkimKey>("dkimkeys").remove(0);
         (fixture, format!("dkimkeys/{}", key.metadata.name.unwrap()))
+    }
+
+    /// Returns a domain whose key and DMARC record are published, and the key's path.
+    async fn with_published_records() -> (Fixture, String) {
+        let (mut fixture, key) = Fixture::with_pending_key().await;
+        fixture.server.lock().has_external_dns = true;
+        fixture.set_dns(json!({"dmarc": "v=DMARC1; p=none"}));
+        assert_eq!(fixture.reconcile_records().await.unwrap(), "AsDeclared");
+        (fixture, key)
+    }
+
+    /// Returns the records in a DNSEndpoint.
+    fn records(&self, path: &str) -> Option<Value> {
+        Some(self.server.lock().objects.get(path)?["spec"].clone())
     }
 
     fn deliver_domain(&mut self) {
@@ -400,7 +430,8 @@ async fn records_are_published_revoked_and_withdrawn() {
     for expected in [public_key, "_dmarc.shop.example.com"] {
         assert!(published(&fixture).contains(expected), "{expected}");
     }
-    assert_eq!(fixture.reconcile().await, ["GET dnsendpoints"]);
+    let reads = ["GET namespaces", "GET dnsendpoints", "GET dnsendpoints"];
+    assert_eq!(fixture.reconcile().await, reads);
 
     let revoke = |key: &mut Value| key["spec"]["revoked"] = json!(true);
     fixture.server.lock().change(&key, revoke);
@@ -457,6 +488,95 @@ async fn without_a_grant_records_are_neither_published_nor_withdrawn() {
         status.contains("{name: shop.example.com, namespaces: [mail]}"),
         "{status}"
     );
+}
+
+#[tokio::test]
+async fn keys_that_a_deletion_removes_first_keep_their_records() {
+    for deleted in [NAMESPACE, DOMAIN] {
+        let (mut fixture, key) = Fixture::with_published_records().await;
+        let before = fixture.records(DNS_ENDPOINT);
+        fixture.server.lock().objects.remove(&key);
+        fixture.deliver_watches();
+        fixture.server.lock().change(deleted, |object| {
+            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        });
+        fixture.reconcile().await;
+        assert_eq!(fixture.records(DNS_ENDPOINT), before, "{deleted}");
+    }
+}
+
+#[tokio::test]
+async fn a_new_namespace_of_the_same_name_needs_a_handover() {
+    let (mut fixture, _) = Fixture::with_published_records().await;
+    let before = fixture.records(DNS_ENDPOINT);
+    fixture
+        .server
+        .lock()
+        .store(NAMESPACE, json!({"metadata": {"uid": "new"}}));
+    fixture.set_dns(json!({}));
+    assert_eq!(fixture.reconcile_records().await.unwrap(), "RecordConflict");
+    fixture.set_dns(Value::Null);
+    assert_eq!(fixture.reconcile_records().await, None);
+    assert_eq!(fixture.records(DNS_ENDPOINT), before);
+
+    let hand_over = |object: &mut Value| object["metadata"]["annotations"] = json!({});
+    fixture.server.lock().change(DNS_ENDPOINT, hand_over);
+    fixture.set_dns(json!({}));
+    assert_eq!(fixture.reconcile_records().await.unwrap(), "AsDeclared");
+    assert_ne!(fixture.records(DNS_ENDPOINT), before);
+}
+
+#[tokio::test]
+async fn a_domain_is_shared_only_within_a_namespace_and_with_equal_records() {
+    for (namespace, policy, reason) in [
+        ("other", "none", "RecordConflict"),
+        ("mail", "reject", "RecordConflict"),
+        ("mail", "none", "AsDeclared"),
+    ] {
+        let (mut fixture, _) = Fixture::with_published_records().await;
+        let mut left = fixture.server.lock().objects.remove(DNS_ENDPOINT).unwrap();
+        left["metadata"]["labels"][names::DOMAIN_NAMESPACE_LABEL] = json!(namespace);
+        fixture.server.lock().store("dnsendpoints/left", left);
+        fixture.set_dns(json!({"dmarc": format!("v=DMARC1; p={policy}")}));
+        assert_eq!(fixture.reconcile_records().await.unwrap(), reason);
+        assert_eq!(
+            fixture.records(DNS_ENDPOINT).is_some(),
+            reason == "AsDeclared"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_original_is_copied_once_if_it_is_in_dns_and_stays_up_to_date() {
+    for status in [json!({}), json!({"observedGeneration": 1})] {
+        let (mut fixture, _) = Fixture::with_published_records().await;
+        let before = fixture.records(DNS_ENDPOINT);
+        let mut original = fixture.server.lock().objects.remove(DNS_ENDPOINT).unwrap();
+        let owner = json!({"apiVersion": "v1", "kind": "A", "name": "a", "uid": "1"});
+        original["metadata"]["ownerReferences"] = json!([owner]);
+        original["status"] = status.clone();
+        fixture
+            .server
+            .lock()
+            .store(ORIGINAL_DNS_ENDPOINT, original.clone());
+        copy_original_endpoints(&fixture.context, Some("mail")).await;
+        assert_eq!(fixture.records(DNS_ENDPOINT) == before, status != json!({}));
+        let updated = fixture.server.lock().objects[ORIGINAL_DNS_ENDPOINT].clone();
+        assert_eq!(updated["metadata"]["ownerReferences"], json!([]));
+
+        fixture.server.lock().objects.remove(DNS_ENDPOINT);
+        fixture.server.lock().store(ORIGINAL_DNS_ENDPOINT, original);
+        copy_original_endpoints(&fixture.context, Some("mail")).await;
+        assert_eq!(fixture.records(DNS_ENDPOINT), None);
+
+        fixture.set_dns(json!({"dmarc": "v=DMARC1; p=reject"}));
+        assert_eq!(fixture.reconcile_records().await.unwrap(), "AsDeclared");
+        assert_ne!(fixture.records(ORIGINAL_DNS_ENDPOINT), before);
+        assert_eq!(
+            fixture.records(ORIGINAL_DNS_ENDPOINT),
+            fixture.records(DNS_ENDPOINT)
+        );
+    }
 }
 
 #[tokio::test]

@@ -67,6 +67,12 @@ pub const VOLUMES_REFRESHED_AT_ANNOTATION: &str = "postroad.dev/volumes-refreshe
 
 /// Label on a DKIM key's objects: the RelayDomain that the key was created for.
 pub const RELAY_DOMAIN_LABEL: &str = "postroad.dev/relay-domain";
+/// Label on a DNSEndpoint: the namespace of the RelayDomain that it was created for.
+pub const DOMAIN_NAMESPACE_LABEL: &str = "postroad.dev/relay-domain-namespace";
+/// Annotation on a DNSEndpoint: the UID of that namespace, which a later one of the same name lacks.
+pub const NAMESPACE_UID_ANNOTATION: &str = "postroad.dev/namespace-uid";
+/// Prefix of the labels on a DNSEndpoint that have the digest of a host whose records it holds.
+pub const DNS_HOST_LABEL_PREFIX: &str = "dns.postroad.dev/";
 /// Annotation on a RelayDomain: a new value starts a key rotation. On a DkimKey, it holds the value
 /// at the key's creation.
 pub const ROTATE_DKIM_KEY_ANNOTATION: &str = "postroad.dev/rotate";
@@ -203,6 +209,13 @@ pub fn ca_secret_name(cluster: &str) -> String {
 /// Returns the name of the ConfigMap with the CA certificates that a cluster's nodes trust.
 pub fn ca_bundle_config_map_name(cluster: &str) -> String {
     format!("{cluster}-ca-bundle")
+}
+
+/// Returns the name of the ConfigMap that exists once an operator has copied the DNSEndpoints of
+/// release 3. Operators that watch different namespaces each have one.
+pub fn dns_copied_config_map_name(watched: Option<&str>) -> String {
+    let suffix = watched.map(|namespace| format!("-{namespace}"));
+    format!("postroad-dns-copied{}", suffix.unwrap_or_default())
 }
 
 /// Returns the name of the Secret with the keys that encrypt DKIM keys for the nodes.

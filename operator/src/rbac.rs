@@ -246,7 +246,7 @@ pub const PERMISSIONS: &[Permission] = &[
         "namespaces",
         "Namespace",
         &["get"],
-        "Read namespace labels to check which namespaces a RelayCluster allows.",
+        "Check which namespaces a RelayCluster allows, and which are being deleted.",
     ),
     permission(
         "apps",
@@ -280,7 +280,7 @@ pub const PERMISSIONS: &[Permission] = &[
         "externaldns.k8s.io",
         "dnsendpoints",
         "DnsEndpoint",
-        &["get", "create", "patch", "delete"],
+        &["get", "list", "create", "patch", "delete"],
         "Publish the DNS records of domains that specify outbound.dns.",
     ),
     permission(

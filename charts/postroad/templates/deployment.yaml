@@ -62,6 +62,9 @@ spec:
         {{- with include "postroad.grants" (.Values.dns).zones }}
         - {name: POSTROAD_DNS_ZONES, value: {{ quote . }}}
         {{- end }}
+        {{- with (.Values.dns).namespace }}
+        - {name: POSTROAD_DNS_NAMESPACE, value: {{ quote . }}}
+        {{- end }}
         - {name: POSTROAD_GATEWAY_PORT, value: "9091"}
         ports:
         - {name: admin, containerPort: 9090, protocol: TCP}

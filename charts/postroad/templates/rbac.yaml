@@ -8,7 +8,7 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 {{- if .Values.rbac.create }}
-{{- /* With watch.namespace set, the operator has permissions in that namespace only. */}}
+{{- /* With watch.namespace set, the operator has permissions in that namespace only, apart from its Lease and its DNSEndpoints. */}}
 {{- $one := .Values.watch.namespace }}
 {{- $scope := ternary "Cluster" "" (empty $one) }}
 ---
@@ -68,7 +68,43 @@ subjects:
 - kind: ServiceAccount
   name: {{ include "postroad.name" . }}
   namespace: {{ .Release.Namespace }}
-{{- if not $one }}
+{{- if $one }}
+{{- $records := (.Values.dns).namespace | default .Release.Namespace }}
+---
+# DNSEndpoints are kept outside the watched namespace, so that deleting it withdraws no record.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ include "postroad.name" . }}-dns
+  namespace: {{ $records }}
+  labels: {{- include "postroad.labels" . | nindent 4 }}
+rules:
+- apiGroups: [externaldns.k8s.io]
+  resources: [dnsendpoints]
+  verbs: [get, list, create, patch, delete]
+- apiGroups: [""]
+  resources: [configmaps]
+  verbs: [create]
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: ["postroad-dns-copied-{{ $one }}"]
+  verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ include "postroad.name" . }}-dns
+  namespace: {{ $records }}
+  labels: {{- include "postroad.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ include "postroad.name" . }}-dns
+subjects:
+- kind: ServiceAccount
+  name: {{ include "postroad.name" . }}
+  namespace: {{ .Release.Namespace }}
+{{- else }}
 ---
 # The gateway checks its callers with TokenReviews and SubjectAccessReviews.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -247,7 +247,7 @@ reasons! {
         "Create a QueuePool that references the RelayCluster in `spec.clusterRef`.";
     QueueUnreachable: "The operator cannot reach the queue.",
         "Check that the queue pods are running and reachable from the operator. The condition message contains the error.";
-    RecordConflict: "A DNS record or DNSEndpoint that the operator did not create has a name that the operator needs. It is left unchanged.",
+    RecordConflict: "A DNS record or DNSEndpoint that the operator did not create for this RelayDomain has a name that the operator needs. It is left unchanged.",
         "Follow the instructions in the condition message. See [existing records](../guides/publish-dns.md#existing-records).";
     RecordMissing: "A DNS record is missing or has the wrong value.",
         "Publish the record shown in the condition message or by `kubectl postroad dns DOMAIN`.";

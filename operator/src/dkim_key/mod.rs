@@ -37,6 +37,7 @@ mod publish;
 mod status;
 mod verify;
 
+pub use external_dns::copy_original_endpoints;
 pub use objects::KeyObjectCache;
 pub use provision::private_key_from_secret;
 

@@ -61,6 +61,9 @@ pub struct Run {
         value_name = "ZONE=NAMESPACE"
     )]
     pub dns_zones: Vec<Grant>,
+    /// Namespace of the DNSEndpoints, which external-dns must watch [default: the operator's]
+    #[arg(long, env = "POSTROAD_DNS_NAMESPACE", value_name = "NAME")]
+    pub dns_namespace: Option<String>,
     /// Directory for the operator's own certificates, which are generated at each start
     #[arg(
         long,

@@ -22,7 +22,7 @@ const DELEGATION_ZONE: &str = "keys.signed.test";
 const CLOCK_DIVISOR: &str = "86400";
 /// Messages that are sent while the previous ones are verified.
 const BATCH_MESSAGES: usize = 20;
-const SPF: &str = "v=spf1 ip4:172.30.0.0/16 -all";
+pub const SPF: &str = "v=spf1 ip4:172.30.0.0/16 -all";
 const FOREIGN_DMARC: &str = "_dmarc TXT \"v=DMARC1; p=reject\"\n";
 
 #[test]
@@ -180,7 +180,7 @@ fn patch_dns(domain: &SigningTestDomain<'_>, dns: &Value) -> Result<()> {
     domain.relay.kubectl(&arguments).map(drop)
 }
 
-fn wait_for_txt(domain: &SigningTestDomain<'_>, name: &str, expected: &[&str]) -> Result<()> {
+pub fn wait_for_txt(domain: &SigningTestDomain<'_>, name: &str, expected: &[&str]) -> Result<()> {
     let what = format!("{name} has {expected:?}");
     domain.relay.poll_until_ok(&what, hang_timeout(), || {
         let found = domain.resolve_txt(name)?;
@@ -194,7 +194,7 @@ fn zone_text(records: &str) -> String {
 }
 
 /// Serves the domain's zone, with `records`, and the delegation zone.
-fn start_name_server(domain: &SigningTestDomain<'_>, records: &str) -> Knot {
+pub fn start_name_server(domain: &SigningTestDomain<'_>, records: &str) -> Knot {
     let (own, delegation) = (zone_text(records), zone_text(""));
     let zones = [(domain.name, &*own), (DELEGATION_ZONE, &*delegation)];
     Knot::start_with_updates(NAME_SERVER_IP, 53, &zones, |program| {
@@ -203,17 +203,21 @@ fn start_name_server(domain: &SigningTestDomain<'_>, records: &str) -> Knot {
 }
 
 /// Returns the directory with the program and its CRD.
-fn build_external_dns(domain: &SigningTestDomain<'_>) -> Result<String> {
+pub fn build_external_dns(domain: &SigningTestDomain<'_>) -> Result<String> {
     let built = run(&mut domain.relay.cluster.script_command("external-dns/build"))?;
     Ok(built.trim().to_owned())
 }
 
-fn crds(built: &str) -> String {
+pub fn crds(built: &str) -> String {
     format!("{built}/crds")
 }
 
 /// Installs the CRD and starts external-dns, which may write only to `zone`.
-fn start_external_dns(domain: &SigningTestDomain<'_>, built: &str, zone: &str) -> Result<Process> {
+pub fn start_external_dns(
+    domain: &SigningTestDomain<'_>,
+    built: &str,
+    zone: &str,
+) -> Result<Process> {
     let cluster = domain.relay.cluster;
     cluster.kubectl(&["apply", "--server-side", "-f", &crds(built)])?;
     cluster.poll_until_ok("the CRD is served", hang_timeout(), || {
@@ -239,7 +243,7 @@ fn start_external_dns(domain: &SigningTestDomain<'_>, built: &str, zone: &str) -
 }
 
 /// Restarts the operator with these grants, such as `ZONE=NAMESPACE`.
-fn allow_zones(domain: &SigningTestDomain<'_>, grants: &str) -> Result<()> {
+pub fn allow_zones(domain: &SigningTestDomain<'_>, grants: &str) -> Result<()> {
     operator::restart_with_env(domain.relay, &format!("POSTROAD_DNS_ZONES={grants}"))
 }
 

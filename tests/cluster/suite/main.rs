@@ -34,6 +34,7 @@
 //! pools.rs          delivery pools for chosen mail, and block list checks
 //! signed.rs         the DKIM key lifecycle
 //! external_dns.rs   records published through external-dns
+//! dns_owners.rs     which namespace may publish, keep and withdraw records
 //! imported.rs       DKIM with user-provided keys
 //! uninstall.rs      which objects survive an uninstall
 //! drain.rs          uninstalling while mail is queued
@@ -74,6 +75,8 @@ mod charts;
 mod console;
 #[path = "dkim.rs"]
 mod dkim;
+#[path = "dns_owners.rs"]
+mod dns_owners;
 #[path = "domains.rs"]
 mod domains;
 #[path = "drain.rs"]

@@ -76,6 +76,16 @@ impl Endpoint {
         };
         service.split_once('.').map_or("", |(_, zone)| zone)
     }
+
+    /// Returns the name that one namespace holds together with this record: its domain, its return
+    /// path domain, or the base name of a delegated domain.
+    pub fn host(&self) -> &str {
+        let name = &self.dns_name;
+        let below = name.split_once(&format!(".{PUBLISHED_RECORDS_DNS_LABEL}."));
+        // Only the names of a delegated domain have two or more labels there, the last being TOKEN.
+        let token = below.and_then(|(labels, _)| labels.rfind('.'));
+        token.map_or(self.zone(), |dot| &name[dot + 1..])
+    }
 }
 
 /// A domain's request to publish its records.
@@ -565,16 +575,29 @@ fn base_name_and_zone<'a>(request: &PublishRequest<'a>) -> Result<(String, &'a s
         DnsPublishMode::Delegated => {
             let zone = request.cluster.delegation_zone.as_ref();
             let zone = zone.ok_or(LayoutError::NoDelegationZone)?;
-            // The token includes the namespace, so a tenant that declares the domain later does not
-            // inherit its CNAMEs. It leaves out the cluster's id, so that the CNAMEs still work
-            // after the cluster is reinstalled.
-            let token = digest_dns_label(&format!("{}/{domain}", request.namespace));
+            let token = delegation_token(request.namespace, domain);
             Ok((
                 format!("{token}.{PUBLISHED_RECORDS_DNS_LABEL}.{zone}"),
                 zone,
             ))
         }
     }
+}
+
+/// Returns TOKEN. It includes the namespace, so a tenant that declares the domain later does not
+/// inherit its CNAMEs. It leaves out the cluster's id, so that the CNAMEs still work after the
+/// cluster is reinstalled.
+fn delegation_token(namespace: &str, domain: &str) -> String {
+    digest_dns_label(&format!("{namespace}/{domain}"))
+}
+
+/// Returns whether `written` is empty or was published for this domain, in either mode.
+pub fn is_published_for(written: &[Endpoint], namespace: &str, domain: &str) -> bool {
+    let domain = strip_wildcard_prefix(domain);
+    let token = delegation_token(namespace, domain);
+    let direct = format!(".{PUBLISHED_RECORDS_DNS_LABEL}.{domain}");
+    let is_own = |one: &Endpoint| one.dns_name.ends_with(&direct) || one.host().starts_with(&token);
+    written.is_empty() || written.iter().any(is_own)
 }
 
 /// Returns whether `name` is `zone` or below it.

@@ -157,6 +157,25 @@ fn delegated_records_resolve_through_the_same_cnames_after_a_rotation() {
 }
 
 #[test]
+fn records_show_whose_they_are() {
+    let base = "f2a96ad2d5687413489891a767b49384._postroad.relay.example";
+    let direct = ["bounces.shop.example", "shop.example"];
+    for (mode, hosts, zones) in [
+        ("Direct", &direct[..], &direct[..]),
+        ("Delegated", &[base], &["relay.example"]),
+    ] {
+        let (written, _) = Case::new(mode).publish(&[], &[]);
+        let distinct = |of: fn(&Endpoint) -> &str| BTreeSet::from_iter(written.iter().map(of));
+        assert_eq!(Vec::from_iter(distinct(Endpoint::host)), hosts);
+        assert_eq!(Vec::from_iter(distinct(Endpoint::zone)), zones);
+        assert!(is_published_for(&written, "shop", "shop.example"));
+        for other in ["example", "bounces.shop.example", "other.example"] {
+            assert!(!is_published_for(&written, "shop", other), "{other}");
+        }
+    }
+}
+
+#[test]
 fn no_txt_record_changes_and_a_revoked_key_disappears() {
     let mut case = Case::new("Direct");
     let (before, _) = case.publish(&[], &[]);

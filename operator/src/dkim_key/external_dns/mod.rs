@@ -6,33 +6,31 @@
 mod layout;
 mod leftovers;
 mod lookups;
+mod originals;
+mod store;
 
 use dns::AuthoritativeResolver;
 use futures::future::join_all;
-use kube::api::{
-    Api, ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams,
-};
-use kube::{Client, ResourceExt};
+use kube::ResourceExt;
 use resource::{
-    DnsRecord, DnsState, DomainDnsSpec, RelayCluster, RelayDomain, Retention, strip_wildcard_prefix,
+    DnsRecord, DnsState, DomainDnsSpec, RelayCluster, RelayDomain, strip_wildcard_prefix,
 };
-use serde_json::{Value, json};
 
 use super::verify::OBSERVED_TXT_LIMITS;
 use crate::conditions::{Reason, escape_and_truncate, find, is_true};
 use crate::context::ControllerContext;
-use crate::deletion::delete;
 use crate::error::Error;
-use crate::{gitops, names, namespace_and_name, ssa};
+use crate::namespace_and_name;
 use layout::{Endpoint, Expected, Layout, LayoutError, PublicName, PublishRequest, RecordObstacle};
 use leftovers::Leftover;
 use lookups::{look_up, look_up_cname, look_up_texts};
+use store::StoredRecords;
+
+pub use originals::copy_original_endpoints;
 
 /// The RelayDomain condition that says whether the DNSEndpoint has all requested records. A domain
 /// has it from when `outbound.dns` is set until its DNSEndpoint is deleted.
 pub const RECORDS_PUBLISHED_CONDITION: &str = "RecordsPublished";
-
-type DnsEndpoint = DynamicObject;
 
 /// The outcome of publishing a domain's records.
 pub struct Publication {
@@ -46,17 +44,28 @@ pub struct Publication {
 
 /// Why the DNSEndpoint could not be written.
 #[derive(Debug, thiserror::Error)]
-enum WriteError {
+pub enum WriteError {
     #[error(
         "outbound.dns is set, but the DNSEndpoint CRD is not installed; install external-dns with \
          its CRD, or remove outbound.dns"
     )]
     CrdMissing,
     #[error(
-        "DNSEndpoint {0} already exists, and the operator did not create it for this RelayDomain; \
-         delete or rename it"
+        "DNSEndpoint {0} already exists, and the operator did not create it for this domain; give \
+         the RelayDomain another name, or ask the operator's administrator to delete that object"
     )]
     Foreign(String),
+    #[error(
+        "DNSEndpoint {0} has the records that an earlier namespace of this name left; to take them \
+         over, ask the operator's administrator to remove its annotation {annotation}",
+        annotation = crate::names::NAMESPACE_UID_ANNOTATION
+    )]
+    EarlierNamespace(String),
+    #[error(
+        "DNSEndpoint {0} has another RelayDomain's records for this domain or its return path; if \
+         they are no longer needed, ask the operator's administrator to delete that object"
+    )]
+    Taken(String),
     #[error(
         "the operator's settings do not let namespace {namespace} publish DNS records in {zone}, \
          so existing records stay as they are; ask the operator's administrator to add \
@@ -64,7 +73,7 @@ enum WriteError {
     )]
     NotGranted { namespace: String, zone: String },
     #[error("failed to read or write the DNSEndpoint: {0}")]
-    Request(Error),
+    Request(#[from] Error),
 }
 
 impl WriteError {
@@ -72,7 +81,9 @@ impl WriteError {
     fn into_failure(self) -> (Reason, String) {
         let reason = match self {
             WriteError::CrdMissing => Reason::ExternalDNSMissing,
-            WriteError::Foreign(_) => Reason::RecordConflict,
+            WriteError::Foreign(_) | WriteError::EarlierNamespace(_) | WriteError::Taken(_) => {
+                Reason::RecordConflict
+            }
             WriteError::NotGranted { .. } => Reason::ZoneNotAllowed,
             WriteError::Request(_) => Reason::Rejected,
         };
@@ -83,7 +94,11 @@ impl WriteError {
 impl From<kube::Error> for WriteError {
     fn from(error: kube::Error) -> WriteError {
         match error {
-            kube::Error::Api(status) if status.code == 404 => WriteError::CrdMissing,
+            kube::Error::Api(status)
+                if status.code == 404 && !status.message.starts_with("namespaces ") =>
+            {
+                WriteError::CrdMissing
+            }
             error => WriteError::Request(error.into()),
         }
     }
@@ -116,7 +131,6 @@ pub async fn publish(
     }
     let resolver = context.authoritative_resolver(&cluster.spec.dns.resolvers)?;
     let writer = DnsEndpointWriter {
-        dns_endpoints: dns_endpoints(&context.client, domain),
         context,
         resolver: &resolver,
         domain,
@@ -125,7 +139,10 @@ pub async fn publish(
     };
     let Some(spec) = dns_spec(domain) else {
         let failure = match writer.withdraw().await {
-            Ok(true) | Err(WriteError::CrdMissing | WriteError::Foreign(_)) => return Ok(None),
+            Ok(true)
+            | Err(
+                WriteError::CrdMissing | WriteError::Foreign(_) | WriteError::EarlierNamespace(_),
+            ) => return Ok(None),
             Ok(false) => None,
             Err(error) => Some(error.into_failure()),
         };
@@ -243,34 +260,8 @@ fn status_record(public: PublicName) -> DnsRecord {
     record
 }
 
-fn dns_endpoint_resource() -> ApiResource {
-    let kind = GroupVersionKind::gvk("externaldns.k8s.io", "v1alpha1", "DNSEndpoint");
-    ApiResource::from_gvk_with_plural(&kind, "dnsendpoints")
-}
-
-fn dns_endpoints(client: &Client, domain: &RelayDomain) -> Api<DnsEndpoint> {
-    let namespace = domain.namespace().unwrap_or_default();
-    Api::namespaced_with(client.clone(), &namespace, &dns_endpoint_resource())
-}
-
-fn object_name(domain: &RelayDomain) -> String {
-    format!("postroad-{}", domain.name_any())
-}
-
-fn is_created_for(object: &DnsEndpoint, domain: &RelayDomain) -> bool {
-    let label = |name: &str| object.labels().get(name).map(String::as_str);
-    label("app.kubernetes.io/managed-by") == Some(names::MANAGED_BY_LABEL_VALUE)
-        && label(names::RELAY_DOMAIN_LABEL) == domain.metadata.name.as_deref()
-}
-
-/// Returns the records in a DNSEndpoint.
-fn written_records(object: &DnsEndpoint) -> Vec<Endpoint> {
-    serde_json::from_value(object.data["spec"]["endpoints"].clone()).unwrap_or_default()
-}
-
 /// Reads and writes the DNSEndpoint of one domain.
 struct DnsEndpointWriter<'a> {
-    dns_endpoints: Api<DnsEndpoint>,
     context: &'a ControllerContext,
     resolver: &'a AuthoritativeResolver,
     domain: &'a RelayDomain,
@@ -283,45 +274,34 @@ impl DnsEndpointWriter<'_> {
     /// Creates or updates the DNSEndpoint, and returns why any records were left out.
     async fn write(&self, layout: &mut Layout) -> Result<Vec<RecordObstacle>, WriteError> {
         self.check_granted(&layout.zone)?;
-        let existing = self.read().await?;
-        let written = existing.as_ref().map(written_records).unwrap_or_default();
-        self.check_all_granted(&written)?;
+        let stored = StoredRecords::read(self.context, self.domain).await?;
+        let written = &stored.written;
+        self.check_all_granted(written)?;
         let check = self.cluster.spec.dns.key_check;
         let unclaimed = layout.public.iter_mut();
-        let unclaimed = unclaimed.filter(|public| public.is_unclaimed(&written));
+        let unclaimed = unclaimed.filter(|public| public.is_unclaimed(written));
         join_all(unclaimed.map(async |public| {
             public.cname = look_up_cname(self.resolver, check, &public.record.name).await;
         }))
         .await;
-        let Some(existing) = existing else {
-            let (endpoints, obstacles) = layout.endpoints(&[]);
-            let manifest = manifest(self.domain, self.cluster.spec.deletion_policy, &endpoints);
-            let object: DnsEndpoint = serde_json::from_value(manifest)
-                .map_err(|error| WriteError::Request(error.into()))?;
-            let params = PostParams::default();
-            self.dns_endpoints.create(&params, &object).await?;
-            return Ok(obstacles);
-        };
-        let (requested, obstacles) = layout.endpoints(&written);
-        let endpoints = self.with_needed_leftovers(requested, &written).await;
-        self.update(&existing, &endpoints).await?;
+        let (requested, obstacles) = layout.endpoints(written);
+        let endpoints = self.with_needed_leftovers(requested, written).await;
+        stored.save(&endpoints).await?;
         Ok(obstacles)
     }
 
     /// Removes the records that receivers no longer need, and deletes the DNSEndpoint once it would
     /// be empty. Returns whether the DNSEndpoint is gone.
     async fn withdraw(&self) -> Result<bool, WriteError> {
-        let Some(existing) = self.read().await? else {
-            return Ok(true);
-        };
-        let written = written_records(&existing);
-        self.check_all_granted(&written)?;
-        let endpoints = self.with_needed_leftovers(Vec::new(), &written).await;
+        let stored = StoredRecords::read(self.context, self.domain).await?;
+        self.check_all_granted(&stored.written)?;
+        let endpoints = self
+            .with_needed_leftovers(Vec::new(), &stored.written)
+            .await;
         if endpoints.is_empty() {
-            let deleted = delete(&self.dns_endpoints, &existing.name_any()).await;
-            deleted.map_err(WriteError::Request)?;
+            stored.delete().await?;
         } else {
-            self.update(&existing, &endpoints).await?;
+            stored.save(&endpoints).await?;
         }
         Ok(endpoints.is_empty())
     }
@@ -342,15 +322,6 @@ impl DnsEndpointWriter<'_> {
     fn check_all_granted(&self, written: &[Endpoint]) -> Result<(), WriteError> {
         let mut zones = written.iter().map(Endpoint::zone);
         zones.try_for_each(|zone| self.check_granted(zone))
-    }
-
-    /// Reads the DNSEndpoint. Fails if the operator did not create it for this domain.
-    async fn read(&self) -> Result<Option<DnsEndpoint>, WriteError> {
-        let name = object_name(self.domain);
-        match self.dns_endpoints.get_opt(&name).await? {
-            Some(object) if !is_created_for(&object, self.domain) => Err(WriteError::Foreign(name)),
-            existing => Ok(existing),
-        }
     }
 
     /// Returns `endpoints` and those other records in `written` that receivers still need.
@@ -377,46 +348,4 @@ impl DnsEndpointWriter<'_> {
         );
         endpoints
     }
-
-    /// Patches the DNSEndpoint if its records or its owner have to change.
-    async fn update(&self, existing: &DnsEndpoint, endpoints: &[Endpoint]) -> kube::Result<()> {
-        let mut manifest = manifest(self.domain, self.cluster.spec.deletion_policy, endpoints);
-        let has_owner =
-            json!(existing.owner_references()) == manifest["metadata"]["ownerReferences"];
-        if has_owner && endpoints == written_records(existing) {
-            return Ok(());
-        }
-        // The patch fails if the object was changed or replaced after it was read.
-        manifest["metadata"]["resourceVersion"] = json!(existing.resource_version());
-        let (name, patch) = (existing.name_any(), Patch::Merge(&manifest));
-        let params = PatchParams::default();
-        self.dns_endpoints.patch(&name, &params, &patch).await?;
-        Ok(())
-    }
-}
-
-/// Builds the DNSEndpoint. Like the keys' Secrets, it outlives the domain unless `policy` says
-/// otherwise, because queued mail is still signed with those keys.
-fn manifest(domain: &RelayDomain, policy: Retention, endpoints: &[Endpoint]) -> Value {
-    let resource = dns_endpoint_resource();
-    let mut manifest = json!({
-        "apiVersion": resource.api_version, "kind": resource.kind,
-        "metadata": {
-            "name": object_name(domain),
-            "labels": {
-                names::CLUSTER_LABEL: domain.spec.cluster_ref.name,
-                names::RELAY_DOMAIN_LABEL: domain.name_any(),
-                "app.kubernetes.io/managed-by": names::MANAGED_BY_LABEL_VALUE,
-            },
-            "ownerReferences": [],
-        },
-        "spec": {"endpoints": endpoints},
-    });
-    match policy {
-        Retention::Retain => gitops::protect_from_pruning(&mut manifest),
-        Retention::Delete => {
-            manifest["metadata"]["ownerReferences"] = ssa::owner_references(domain)
-        }
-    }
-    manifest
 }
