@@ -28,6 +28,11 @@ dns:
   # Namespace of the DNSEndpoints; defaults to the release's. external-dns must watch it, and deleting it withdraws all records.
   namespace: ""
 
+certManager:
+  # The ClusterIssuers and external issuers that EdgePools may name in tls.issuerRef. An Issuer needs no entry. For example:
+  #   - {name: letsencrypt, namespaces: [mail]}
+  clusterIssuers: []
+
 crds:
   # Install and upgrade the CRDs with this chart.
   enabled: true

@@ -44,6 +44,8 @@ pub struct ControllerContext {
     pub dns_zones: Vec<Grant>,
     /// The namespace of the DNSEndpoints.
     pub dns_namespace: String,
+    /// Who may use which issuer of cert-manager, other than a namespace's own.
+    pub cluster_issuers: Vec<Grant>,
     /// Whether test annotations may speed up the clock. See [`Run::test_clock`].
     pub test_clock: bool,
     /// Backoff state for failed reconciles.
@@ -103,6 +105,7 @@ impl ControllerContext {
             node_architectures: settings.node_architectures.clone(),
             dns_zones: settings.dns_zones.clone(),
             dns_namespace: dns_namespace.clone(),
+            cluster_issuers: settings.cluster_issuers.clone(),
             test_clock: settings.test_clock,
             backoff: ReconcileBackoff::default(),
             recorder,

@@ -101,7 +101,7 @@ async fn main() -> ExitCode {
         .get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let outcome = match cli.command {
-        Command::Run(settings) => run(settings).await,
+        Command::Run(settings) => run(*settings).await,
         Command::Crds => print_crds(),
     };
     match outcome {

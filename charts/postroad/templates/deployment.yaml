@@ -65,6 +65,9 @@ spec:
         {{- with (.Values.dns).namespace }}
         - {name: POSTROAD_DNS_NAMESPACE, value: {{ quote . }}}
         {{- end }}
+        {{- with include "postroad.grants" (.Values.certManager).clusterIssuers }}
+        - {name: POSTROAD_CLUSTER_ISSUERS, value: {{ quote . }}}
+        {{- end }}
         - {name: POSTROAD_GATEWAY_PORT, value: "9091"}
         ports:
         - {name: admin, containerPort: 9090, protocol: TCP}

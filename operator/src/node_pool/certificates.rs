@@ -56,7 +56,7 @@ pub async fn resolve_certificates(
         .find_map(Listener::certificate_issuer);
     if let Some(issuer) = issuer {
         pending = cert_manager::apply_certificate(
-            client,
+            context,
             name,
             &ssa::owner_references(pool),
             issuer,

@@ -23,7 +23,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run the operator
-    Run(Run),
+    Run(Box<Run>),
     /// Print the custom resource definitions, for kubectl apply --server-side -f -
     Crds,
 }
@@ -64,6 +64,15 @@ pub struct Run {
     /// Namespace of the DNSEndpoints, which external-dns must watch [default: the operator's]
     #[arg(long, env = "POSTROAD_DNS_NAMESPACE", value_name = "NAME")]
     pub dns_namespace: Option<String>,
+    /// ClusterIssuers and external issuers of cert-manager that the EdgePools of a namespace may
+    /// use [default: none]
+    #[arg(
+        long,
+        env = "POSTROAD_CLUSTER_ISSUERS",
+        value_delimiter = ',',
+        value_name = "ISSUER=NAMESPACE"
+    )]
+    pub cluster_issuers: Vec<Grant>,
     /// Directory for the operator's own certificates, which are generated at each start
     #[arg(
         long,

@@ -40,7 +40,12 @@ const INVALID_VALUES_AND_ERRORS: [(&str, &str); 3] = [
 ];
 
 /// Each case is a chart, its `--set` values, and text that the rendered output must contain.
-const RENDER_CASES: [(&str, &str, &str); 15] = [
+const RENDER_CASES: [(&str, &str, &str); 16] = [
+    (
+        CHART_NAMES[0],
+        "certManager.clusterIssuers[0].name=acme,certManager.clusterIssuers[0].namespaces={mail}",
+        "POSTROAD_CLUSTER_ISSUERS, value: \"acme=mail\"",
+    ),
     (
         CHART_NAMES[0],
         "dns.zones[0].name=a.test,dns.zones[0].namespaces={a,b},dns.zones[0].tenantsOf={c}",
