@@ -31,6 +31,8 @@ const CLIENT_CERT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 const NOTE_BYTES_MAX: usize = 1024;
 /// Maximum number of resolver lists with a cached client. Each edit of `dns.resolvers` adds one.
 const RESOLVER_LISTS_MAX: usize = 256;
+/// The port of DNS (RFC 1035 section 4.2).
+const DNS_PORT: u16 = 53;
 
 /// State shared by all controllers.
 pub struct ControllerContext {
@@ -138,6 +140,12 @@ impl ControllerContext {
             .map(|text| resource::parse_resolver_address(text))
             .collect();
         let parsed = parsed.map_err(|error| Error::Refused(error.to_string()))?;
+        if let Some(server) = parsed.iter().find(|server| !may_be_resolver(**server)) {
+            return Err(Error::Refused(format!(
+                "dns.resolvers has {server}, but a link-local or metadata address is queried only \
+                 on port {DNS_PORT}; correct the RelayCluster"
+            )));
+        }
         let made = if parsed.is_empty() {
             Ok(AuthoritativeResolver::from_system_config())
         } else {
@@ -275,6 +283,12 @@ fn may_be_name_server(address: IpAddr) -> bool {
     address_scope(address) != AddressScope::Never
 }
 
+/// Returns whether the operator may send DNS queries to a resolver that a RelayCluster names.
+/// Node-local caches and the resolvers of clouds have link-local addresses, as do metadata services.
+fn may_be_resolver(server: SocketAddr) -> bool {
+    server.port() == DNS_PORT || may_be_name_server(server.ip())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -288,6 +302,21 @@ mod tests {
         );
         assert!(Arc::ptr_eq(&number, &caches.get_or_default()));
         assert!(Arc::ptr_eq(&text, &caches.get_or_default()));
+    }
+
+    #[test]
+    fn link_local_resolvers_must_use_the_dns_port() {
+        for (server, allowed) in [
+            ("169.254.20.10:53", true),
+            ("169.254.20.10:80", false),
+            ("10.0.0.53:5353", true),
+        ] {
+            assert_eq!(
+                may_be_resolver(server.parse().unwrap()),
+                allowed,
+                "{server}"
+            );
+        }
     }
 
     #[test]

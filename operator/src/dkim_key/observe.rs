@@ -247,12 +247,14 @@ async fn check_dns_record_cached(
     let name = dns_record_name(&one.object.spec.selector, &one.object.spec.domain);
     let every = key_lifecycle::dns_check_interval(desired, &one.key, now);
     let checks = context.cache::<RecordCheckCache>();
-    if let Some(found) = checks.get_if_fresh(&name, &public, check, every) {
+    // Each RelayCluster chooses its resolvers, so their answers must not reach other namespaces.
+    let entry = format!("{}/{name}", one.object.namespace().unwrap_or_default());
+    if let Some(found) = checks.get_if_fresh(&entry, &public, check, every) {
         return Ok(found);
     }
     let authorities = context.authoritative_resolver(&cluster.spec.dns.resolvers)?;
     let found = verify::check_record(&authorities, check, &name, &public).await;
-    checks.insert(name, public, check, found.clone());
+    checks.insert(entry, public, check, found.clone());
     Ok(found)
 }
 
