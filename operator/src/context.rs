@@ -38,6 +38,8 @@ const DNS_PORT: u16 = 53;
 pub struct ControllerContext {
     /// The Kubernetes API client.
     pub client: Client,
+    /// The operator's own namespace.
+    pub namespace: String,
     /// The default node image, for clusters that specify none.
     pub node_image: String,
     /// Architectures on which nodes may run; empty for any.
@@ -103,6 +105,7 @@ impl ControllerContext {
             .unwrap_or(&settings.namespace);
         ControllerContext {
             client,
+            namespace: settings.namespace.clone(),
             node_image: settings.node_image.clone(),
             node_architectures: settings.node_architectures.clone(),
             dns_zones: settings.dns_zones.clone(),

@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::Api;
-use resource::Switch;
+use resource::{NAMESPACE_NAME_LABEL, Switch};
 use serde_json::{Value, json};
 
 use crate::context::ControllerContext;
@@ -26,7 +26,7 @@ pub async fn apply(
     let policies: Api<NetworkPolicy> = Api::namespaced(context.client.clone(), &name.namespace);
     match wanted {
         Switch::Enabled => {
-            let policy = build_network_policy(name, owners, listeners);
+            let policy = build_network_policy(name, owners, listeners, &context.namespace);
             ssa::apply(&policies, controller, &policy).await?;
             Ok(())
         }
@@ -35,9 +35,13 @@ pub async fn apply(
 }
 
 /// Builds a pool's NetworkPolicy. Health and metrics are open to all namespaces, for kubelets and
-/// scrapers. Queue nodes admit the cluster's own nodes and the operator in any namespace, all over
-/// mutual TLS.
-fn build_network_policy(name: &PoolIdentity, owners: &Value, listeners: &[u16]) -> Value {
+/// scrapers. Queue nodes admit the cluster's own nodes and the operator, all over mutual TLS.
+fn build_network_policy(
+    name: &PoolIdentity,
+    owners: &Value,
+    listeners: &[u16],
+    operator_namespace: &str,
+) -> Value {
     let port = |number: u16| json!({"protocol": "TCP", "port": number});
     let mut ingress = vec![json!({"ports": [port(ADMIN_PORT)]})];
     match name.component {
@@ -53,9 +57,8 @@ fn build_network_policy(name: &PoolIdentity, owners: &Value, listeners: &[u16]) 
             let nodes = json!({"podSelector": {"matchLabels": {
                 "app.kubernetes.io/name": "postroad", CLUSTER_LABEL: name.cluster,
             }}});
-            // The operator's namespace is unknown here. Its certificate is what authorizes it.
             let operator = json!({
-                "namespaceSelector": {},
+                "namespaceSelector": {"matchLabels": {NAMESPACE_NAME_LABEL: operator_namespace}},
                 "podSelector": {"matchLabels": {"app.kubernetes.io/name": "postroad-operator"}},
             });
             let peers = json!({"podSelector": {"matchLabels": name.pod_selector_labels()}});
@@ -85,7 +88,7 @@ mod tests {
             pool: "main".into(),
             component,
         };
-        build_network_policy(&name, &json!([]), listeners)
+        build_network_policy(&name, &json!([]), listeners, "postroad-system")
     }
 
     /// Returns the ports that are open to everyone.
@@ -109,6 +112,11 @@ mod tests {
         );
         let queue = sample_network_policy(PoolRole::Queue, &[]);
         assert_eq!(public_ports(&queue), [9090]);
+        let operator = &queue["spec"]["ingress"][1]["from"][1]["namespaceSelector"];
+        assert_eq!(
+            operator["matchLabels"][NAMESPACE_NAME_LABEL],
+            "postroad-system"
+        );
         let peer = &queue["spec"]["ingress"][2];
         assert_eq!(peer["ports"][0]["port"], 7101);
         assert_eq!(
