@@ -122,7 +122,7 @@ async fn dispatch(
         Route::SendRaw => Box::pin(handler.send_raw(client, body)).await,
         Route::GetMessage => {
             let queue = TenantQueue::new(state, client, &tenant)?;
-            Box::pin(queue.run(messages::look_up(&queue, uri))).await
+            Box::pin(queue.run_search(messages::look_up(&queue, uri))).await
         }
         Route::CancelMessage => {
             let queue = TenantQueue::new(state, client, &tenant)?;
@@ -130,7 +130,7 @@ async fn dispatch(
         }
         Route::ListSuppressions => {
             let queue = TenantQueue::new(state, client, &tenant)?;
-            Box::pin(queue.run(suppressions::list(&queue, uri))).await
+            Box::pin(queue.run_search(suppressions::list(&queue, uri))).await
         }
         Route::GetSuppression => {
             let queue = TenantQueue::new(state, client, &tenant)?;

@@ -1,6 +1,9 @@
 //! Access to the queue on behalf of one tenant, for the routes that read or change stored data.
 
+use std::time::Duration;
+
 use api::{ApiError, ErrorKind};
+use bytes::Bytes;
 use http::Response;
 use rpc::{CallError, QueueClient};
 
@@ -12,6 +15,8 @@ use crate::shares::MemoryUse;
 
 /// Bytes of a response that are not charged to the memory budget, as for the body of a request.
 const UNCOUNTED_RESPONSE_BYTES: usize = 16 << 10;
+/// How long a response waits for memory. Clients that read theirs free it much sooner.
+const RESPONSE_MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A queue client whose calls the queue nodes limit to one tenant.
 pub(super) struct TenantQueue<'a> {
@@ -46,9 +51,18 @@ impl<'a> TenantQueue<'a> {
         })
     }
 
-    /// Runs `query` when it is the account's turn. The turn lasts until the response has its memory,
-    /// so an account that does not read its responses gets no further ones.
-    pub async fn run<B: Into<ResponseBody>>(
+    /// Runs `query` when it is the account's turn.
+    pub async fn run(
+        &self,
+        query: impl Future<Output = Result<Response<Bytes>, ApiError>>,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let _turn = waits::take_turn(self.requester, &self.state.queries).await?;
+        Ok(query.await?.map(Into::into))
+    }
+
+    /// Like [`TenantQueue::run`], for a query that changes nothing and whose response can be large.
+    /// The turn lasts until the response has its memory.
+    pub async fn run_search<B: Into<ResponseBody>>(
         &self,
         query: impl Future<Output = Result<Response<B>, ApiError>>,
     ) -> Result<Response<ResponseBody>, ApiError> {
@@ -59,9 +73,12 @@ impl<'a> TenantQueue<'a> {
         if bytes > UNCOUNTED_RESPONSE_BYTES {
             let budget = &self.state.node.appender.memory;
             let mut memory = budget.empty_reservation(&client.owner(), MemoryUse::Response);
-            let reserved = waits::reserve(client, &mut memory, bytes).await;
-            // The query may have been a cancellation.
-            reserved.map_err(|error| ApiError::new(ErrorKind::OutcomeUnknown, error))?;
+            let reserved = tokio::time::timeout(RESPONSE_MEMORY_TIMEOUT, memory.grow(bytes));
+            if reserved.await != Ok(true) {
+                let text = "too many large responses are still unread; read them, then repeat \
+                     the request";
+                return Err(waits::busy(text));
+            }
             response.body_mut().hold(memory);
         }
         Ok(response)

@@ -70,7 +70,7 @@ impl MemoryUse {
             MemoryUse::Request => (Fraction(3, 8), Fraction(3, 4), Fraction(3, 4), 2048),
             MemoryUse::Buffered => (Fraction(1, 2), Fraction(7, 8), Fraction(3, 4), 256),
             MemoryUse::Streamed => (Fraction(1, 1), Fraction(7, 8), Fraction(7, 8), 128),
-            MemoryUse::Response => (Fraction(1, 4), Fraction(3, 4), Fraction(3, 4), 256),
+            MemoryUse::Response => (Fraction(1, 2), Fraction(3, 4), Fraction(3, 4), 256),
         };
         UseLimits {
             part,
