@@ -126,7 +126,7 @@ impl Outbox {
     /// Whether more events should be read.
     pub fn needs_more_events(&self) -> bool {
         let count = self.pending.len();
-        count < self.batch_events
+        (count < self.batch_events && !self.is_full_of_labels())
             || (self.probing.is_some()
                 && count < READ_AHEAD_MAX
                 && self.probe_candidates().count() < PROBE_CANDIDATES_MAX)
@@ -156,7 +156,7 @@ impl Outbox {
         }
         if self.batch == 0 {
             self.batch = match self.suspects {
-                0 if self.pending.len() < self.limit && now < due => {
+                0 if self.pending.len() < self.limit && now < due && !self.is_full_of_labels() => {
                     return SendStep::Wait(Some(due));
                 }
                 0 => self.next_batch_len(),
@@ -229,6 +229,12 @@ impl Outbox {
             ..DeadLetterProbeState::default()
         });
         BACKOFF_MAX
+    }
+
+    /// Returns whether the pending events have more labels than fit into a batch.
+    fn is_full_of_labels(&self) -> bool {
+        let labels = self.pending.iter().filter_map(|(_, it)| it.labels.as_ref());
+        labels.map(|it| it.bytes()).sum::<usize>() > BATCH_LABEL_BYTES_MAX
     }
 
     /// Returns how many pending events fit into a batch, at least one.

@@ -193,6 +193,7 @@ fn large_labels_make_batches_smaller() {
     );
     outbox.push(events.map(Arc::new).collect(), event_id(20), now);
     for expected in [16, 4] {
+        assert_eq!(outbox.needs_more_events(), expected == 4);
         assert!(matches!(outbox.next_step(now), SendStep::Send(batch) if batch.len() == expected));
         outbox.on_response(Accepted);
     }
