@@ -40,6 +40,7 @@ mod tests;
 mod types;
 mod writer;
 
+pub use query::{CancelOnDrop, Cancellation};
 pub use store::HistoryStore;
 pub use types::{
     Error, EventPage, ExportedEvents, HistoryStatistics, REPORT_ROWS_MAX,

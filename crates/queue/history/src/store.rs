@@ -12,7 +12,7 @@ use events::{
 };
 
 use crate::inbox::WriterJob;
-use crate::query::{self, QueryError};
+use crate::query::{self, Cancellation, QueryError};
 use crate::shard::ShardHistory;
 use crate::shared::SharedHistoryState;
 use crate::types::{
@@ -35,6 +35,7 @@ const FILE_REPAIRS_PER_QUERY_MAX: usize = 256;
 #[derive(Clone)]
 pub struct HistoryStore {
     shared: Arc<SharedHistoryState>,
+    cancellation: Cancellation,
     _writer: Arc<WriterThreadGuard>,
 }
 
@@ -61,7 +62,18 @@ impl HistoryStore {
         Ok(Self {
             _writer: Arc::new(WriterThreadGuard(shared.clone(), Some(thread))),
             shared,
+            cancellation: Cancellation::default(),
         })
+    }
+
+    /// Returns a handle whose searches and reports end with [`Error::Cancelled`] once they are
+    /// cancelled.
+    #[must_use]
+    pub fn until(&self, cancellation: Cancellation) -> HistoryStore {
+        HistoryStore {
+            cancellation,
+            ..self.clone()
+        }
     }
 
     /// Records the events of the Raft log entries in `entries`. `events` must be sorted by ID.
@@ -173,7 +185,7 @@ impl HistoryStore {
             ..filter.clone()
         };
         self.run_query_with_repair(shards, |shards| {
-            query::find_newest_events(shards, &filter, limit)
+            query::find_newest_events(shards, &filter, limit, &self.cancellation)
         })
     }
 
@@ -216,7 +228,9 @@ impl HistoryStore {
             since_ms: query.since_ms.max(self.shared.retention_cutoff_ms()),
             ..query.clone()
         };
-        self.run_query_with_repair(shards, |shards| query::compute_report(shards, &query, part))
+        self.run_query_with_repair(shards, |shards| {
+            query::compute_report(shards, &query, part, &self.cancellation)
+        })
     }
 
     /// Encodes this replica's events of the Raft log entries in `entries` for transfer to another

@@ -100,6 +100,9 @@ pub enum Error {
          corrupt or belong to a different shard"
     )]
     InvalidExport,
+    /// The caller no longer waits for the result.
+    #[error("the history query was cancelled")]
+    Cancelled,
     /// The disk failed or is too slow.
     #[error(
         "the event history on this node is unavailable: {0}; check the node's disk and try again"

@@ -25,6 +25,7 @@
 //! * [`salvage`]: extracts mail from a node that no longer starts.
 
 mod allocation;
+mod caller;
 mod cluster_view;
 pub mod config;
 mod config_broadcaster;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use events::{Event, EventFilter, EventId};
 
+use super::Cancellation;
 use super::shared_labels::SharedLabels;
 use super::source::{QueryError, event_sources};
 use crate::format::bloom::BloomKeys;
@@ -48,6 +49,7 @@ pub fn find_newest_events(
     shards: &[Arc<ShardHistory>],
     filter: &EventFilter,
     limit: usize,
+    cancellation: &Cancellation,
 ) -> Result<Vec<Event>, QueryError> {
     let keys = BloomKeys::from_filter(filter);
     let mut newest = NewestMatches {
@@ -69,10 +71,12 @@ pub fn find_newest_events(
         if !newest.may_have_matches_in(&span) {
             continue;
         }
+        cancellation.check()?;
         for (span, place) in source.candidate_blocks(&keys)?.iter().rev() {
             if !newest.may_have_matches_in(span) {
                 continue;
             }
+            cancellation.check()?;
             place.with_decoded_rows(|rows| {
                 for row in rows.iter().rev().filter(|row| keys.may_match_row(row)) {
                     if row.time_ms() >= newest.earliest_relevant_ms() {

@@ -12,6 +12,7 @@ use foldhash::fast::RandomState;
 use util::clock::unix_ms;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::Cancellation;
 use super::matrix::ReportCounterMatrix;
 use super::source::{QueryError, segment_error_mapper};
 use super::tag_report::count_tagged_events;
@@ -184,12 +185,14 @@ impl ReportAggregator<'_> {
         shard: &ShardHistory,
         since_ms: u64,
         until_ms: u64,
+        cancellation: &Cancellation,
     ) -> Result<(), QueryError> {
         for segment in shard
             .segments
             .iter()
             .filter(|segment| segment.span.overlaps_time(since_ms, until_ms))
         {
+            cancellation.check()?;
             let file = OpenSegmentFile::open(segment).map_err(segment_error_mapper(segment))?;
             file.read_frame(&file.rollup, FrameType::Rollup, |bytes| {
                 self.add_rollup(bytes)
@@ -277,6 +280,7 @@ pub fn compute_report(
     shards: &[Arc<ShardHistory>],
     query: &ReportQuery,
     part: DomainPartition,
+    cancellation: &Cancellation,
 ) -> Result<ReportTable, QueryError> {
     let end = if query.until_ms == 0 {
         u64::MAX
@@ -292,7 +296,9 @@ pub fn compute_report(
     };
     let mut table = ReportTable::default();
     if query.uses_tags() {
-        let sum = |half: &[_]| count_tagged_events(half, groups(), part, since_ms..until_ms);
+        let sum = |half: &[_]| {
+            count_tagged_events(half, groups(), part, since_ms..until_ms, cancellation)
+        };
         table = aggregate_on_two_threads(shards, sum, ReportTable::merge)?;
         table.sort_and_keep_top_rows(query.top);
     } else {
@@ -306,7 +312,7 @@ pub fn compute_report(
                 counts: ReportCounterMatrix::default(),
             };
             for shard in half {
-                sum.add_shard(shard, since_ms, until_ms)?;
+                sum.add_shard(shard, since_ms, until_ms, cancellation)?;
             }
             Ok(sum)
         };

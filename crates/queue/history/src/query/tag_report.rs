@@ -15,6 +15,7 @@ use events::{
 use foldhash::fast::RandomState;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::Cancellation;
 use super::report::{ReportGroups, row_key};
 use super::source::{QueryError, event_sources};
 use crate::format::bloom::BloomKeys;
@@ -182,6 +183,7 @@ pub fn count_tagged_events(
     groups: ReportGroups<'_>,
     part: DomainPartition,
     span_ms: Range<u64>,
+    cancellation: &Cancellation,
 ) -> Result<ReportTable, QueryError> {
     let keys = BloomKeys::from_filter(&EventFilter {
         tenant: groups.query.tenant.clone(),
@@ -200,8 +202,10 @@ pub fn count_tagged_events(
     let is_wanted = |span: &LogEntrySpan| span.overlaps_time(span_ms.start, span_ms.end);
     let sources = shards.iter().flat_map(|shard| event_sources(shard));
     for (_, source) in sources.filter(|(span, _)| is_wanted(span)) {
+        cancellation.check()?;
         let blocks = source.candidate_blocks(&keys)?;
         for (_, place) in blocks.iter().filter(|(span, _)| is_wanted(span)) {
+            cancellation.check()?;
             place.with_decoded_rows(|rows| sum.add_block(rows))?;
             if sum.row_count > REPORT_ROWS_MAX {
                 return Err(QueryError::Other(Error::TooManyRows));

@@ -6,8 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use proto::v1;
+use rpc::Role;
 use tonic::Status;
 
+use crate::caller::Caller;
 use crate::history_service::handle::History;
 use crate::history_service::peers::{HistoryPeers, PeerHistoryClient};
 
@@ -107,9 +109,11 @@ async fn copy_range_from_peer(
         let events = export.events;
         if !events.is_empty() {
             filled += history
-                .run_blocking_query(&history.cursors, move |store| {
-                    store.import_events(shard, &events)
-                })
+                .run_blocking_query(
+                    &history.cursors,
+                    &Caller::new(Role::Queue, None),
+                    move |store| store.import_events(shard, &events),
+                )
                 .await?;
         }
         match export.next_index {

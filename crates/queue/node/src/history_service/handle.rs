@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use events::{Event, EventKind, Reason};
-use history::HistoryStore;
+use history::{CancelOnDrop, HistoryStore};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tonic::Status;
+use turns::Turns;
 
+use crate::caller::Caller;
 use crate::history_service::start::HistoryStartIndexes;
 
 /// How long a metadata flush waits for the event history to sync. After that the flush goes ahead,
@@ -25,10 +27,15 @@ const SEARCH_THREAD_COUNT: usize = 4;
 /// Number of threads for reading events by cursor and for copying them between nodes. They are
 /// separate from the search threads so that searches cannot stall webhooks.
 const CURSOR_READ_THREAD_COUNT: usize = 4;
+/// Further threads of each kind for tenants that use few, so that they need not wait for the long
+/// queries of others.
+const SPARE_THREAD_COUNT: usize = 2;
 /// How long a query waits for a thread before it is refused.
 const QUERY_THREAD_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent reads. Every webhook and every `log --follow` keeps one waiting per shard.
 pub const CONCURRENT_READERS_MAX: usize = 16_384;
+/// Further concurrent reads for tenants that have few.
+const SPARE_READERS: usize = 4_096;
 
 /// How much history a cluster keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,9 +101,9 @@ pub struct History {
     /// Set when another node is waiting for this node to copy its history, so that the next copy
     /// attempt skips its backoff.
     pub(crate) handover_pending: AtomicBool,
-    pub(crate) searches: Arc<Semaphore>,
-    pub(crate) cursors: Arc<Semaphore>,
-    pub(crate) readers: Semaphore,
+    pub(crate) searches: Turns,
+    pub(crate) cursors: Turns,
+    pub(crate) readers: Turns,
 }
 
 impl History {
@@ -142,9 +149,9 @@ impl History {
             last_ms,
             changes,
             handover_pending: AtomicBool::new(false),
-            searches: Arc::new(Semaphore::new(SEARCH_THREAD_COUNT)),
-            cursors: Arc::new(Semaphore::new(CURSOR_READ_THREAD_COUNT)),
-            readers: Semaphore::new(CONCURRENT_READERS_MAX),
+            searches: Turns::new(SEARCH_THREAD_COUNT, SPARE_THREAD_COUNT),
+            cursors: Turns::new(CURSOR_READ_THREAD_COUNT, SPARE_THREAD_COUNT),
+            readers: Turns::new(CONCURRENT_READERS_MAX, SPARE_READERS),
         };
         history.start.save();
         for (shard, index) in applied {
@@ -252,25 +259,29 @@ impl History {
         self.hosted_shards.lock()
     }
 
-    /// Runs `work` on the store in a blocking thread, limited by the `threads` semaphore.
+    /// Runs `work` on the store in a blocking thread, when it is the caller's turn for one of
+    /// `threads`. Dropping the future ends a search or report.
     pub(crate) async fn run_blocking_query<T: Send + 'static>(
         &self,
-        threads: &Arc<Semaphore>,
+        threads: &Turns,
+        caller: &Caller,
         work: impl FnOnce(&HistoryStore) -> Result<T, history::Error> + Send + 'static,
     ) -> Result<T, Status> {
-        let Ok(Ok(permit)) =
-            tokio::time::timeout(QUERY_THREAD_WAIT_TIMEOUT, threads.clone().acquire_owned()).await
+        let Ok(turn) =
+            tokio::time::timeout(QUERY_THREAD_WAIT_TIMEOUT, caller.take_turn(threads)).await
         else {
             return Err(Status::resource_exhausted(
                 "the queue node is busy with other history queries; try again later",
             ));
         };
-        let store = self.store()?;
+        let (turn, store) = (turn?, self.store()?);
+        let cancel_on_drop = CancelOnDrop::default();
+        let cancellation = cancel_on_drop.cancellation();
         let done = tokio::task::spawn_blocking(move || {
-            // The blocking work continues even if the caller is cancelled, so it must hold the
-            // semaphore permit itself.
-            let _permit = permit;
-            work(&store)
+            // The thread stays busy until the work notices its cancellation.
+            let _turn = turn;
+            let cancellable = store.until(cancellation);
+            work(&cancellable)
         });
         match done.await {
             Ok(Ok(answer)) => Ok(answer),
@@ -282,5 +293,47 @@ impl History {
                 "the history query failed: {error}"
             ))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use events::EventFilter;
+    use rpc::Role;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn endless_searches_leave_a_thread_for_another_tenant_and_end_with_their_caller() {
+        let data = tempfile::tempdir().unwrap();
+        let history = History::open(data.path(), Default::default(), 1, &BTreeMap::new(), 0);
+        let mut event = Event::default();
+        (event.id.index, event.time_ms) = (1, util::clock::unix_ms());
+        history.record_events(0, 1..=1, vec![event]);
+        let search = |store: &HistoryStore| store.find_events(&[0], &EventFilter::default(), 1);
+        let [noisy, quiet] =
+            ["noisy", "quiet"].map(|it| Caller::new(Role::Tenant, Some(it.into())));
+
+        let (ended, mut endings) = mpsc::unbounded_channel();
+        let endless = (0..20).map(|_| {
+            let ended = ended.clone();
+            history.run_blocking_query(&history.searches, &noisy, move |store| {
+                while search(store).is_ok() {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                Ok(ended.send(()))
+            })
+        });
+        let mut endless = Box::pin(futures::future::join_all(endless));
+        assert!(futures::poll!(&mut endless).is_pending());
+        let found = history.run_blocking_query(&history.searches, &quiet, search);
+        assert_eq!(found.await.unwrap().len(), 1);
+
+        drop((endless, ended));
+        let mut started = 0;
+        while endings.recv().await.is_some() {
+            started += 1;
+        }
+        assert_eq!(started, SEARCH_THREAD_COUNT);
     }
 }

@@ -7,9 +7,11 @@
 use std::time::{Duration, Instant};
 
 use proto::v1;
+use rpc::Role;
 use tokio::task::JoinSet;
 use tonic::Code;
 
+use crate::caller::Caller;
 use crate::history_service::handle::History;
 use crate::history_service::peers::HistoryPeers;
 
@@ -109,7 +111,8 @@ fn ranges_missing_on_peers(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::
 }
 
 async fn has_events_in_ranges(history: &History, shard: u32, ranges: Vec<v1::EntryRange>) -> bool {
-    let found = history.run_blocking_query(&history.cursors, move |store| {
+    let caller = Caller::new(Role::Queue, None);
+    let found = history.run_blocking_query(&history.cursors, &caller, move |store| {
         for range in ranges {
             if !store
                 .export_events(shard, range.first..=range.last)?

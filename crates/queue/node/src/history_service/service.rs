@@ -16,6 +16,7 @@ use rpc::{Role, RpcPermission, require_permission};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
+use crate::caller::Caller;
 use crate::history_service::handle::{CONCURRENT_READERS_MAX, History};
 
 /// Maximum request size in bytes. A filter holds only a few addresses and names, and waiting reads
@@ -87,12 +88,14 @@ impl History {
     }
 }
 
-/// Checks that the caller may read the history. Returns the request, and the tenant that the caller
-/// is restricted to, if any.
-fn authorize_history_request<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
-    require_permission(&request, RpcPermission::History)?;
+/// Checks that the caller may read the history. Returns the request, its caller, and the tenant
+/// that the caller is restricted to, if any.
+fn authorize_history_request<T>(
+    request: Request<T>,
+) -> Result<(T, Caller, Option<String>), Status> {
+    let caller = Caller::authorize(&request, RpcPermission::History)?;
     let tenant = request_tenant_scope(&request);
-    Ok((request.into_inner(), tenant))
+    Ok((request.into_inner(), caller, tenant))
 }
 
 fn filter_for_tenant(
@@ -125,9 +128,10 @@ impl history_server::History for History {
         &self,
         request: Request<v1::FindEventsRequest>,
     ) -> RpcResult<v1::FindEventsResponse> {
-        let (request, tenant) = authorize_history_request(request)?;
+        let (request, caller, tenant) = authorize_history_request(request)?;
         let (shards, limit) = (request.shards, request.limit as usize);
         let filter = filter_for_tenant(request.filter, tenant.clone())?;
+        let caller = caller.working_for(filter.tenant.as_deref());
         self.check_shards_available(&shards)?;
         if limit > HISTORY_EVENTS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -138,7 +142,7 @@ impl history_server::History for History {
         // start of its history) that is filtered out.
         let wanted = limit + self.changes.len();
         let (mut found, other_tenants) = self
-            .run_blocking_query(&self.searches, move |store| {
+            .run_blocking_query(&self.searches, &caller, move |store| {
                 let found = store.find_events(&shards, &filter, wanted)?;
                 let has_events = found.iter().any(|event| event.kind != EventKind::Gap);
                 let Some(tenant) = tenant.filter(|_| has_events && filter.message.is_some()) else {
@@ -167,25 +171,30 @@ impl history_server::History for History {
         &self,
         request: Request<v1::ReadEventsRequest>,
     ) -> RpcResult<v1::ReadEventsResponse> {
-        let (request, tenant) = authorize_history_request(request)?;
+        let (request, caller, tenant) = authorize_history_request(request)?;
         let filter = filter_for_tenant(request.filter, tenant)?;
+        let caller = caller.working_for(filter.tenant.as_deref());
         let mut after = EventId::from(request.after.unwrap_or_default());
         let limit = (request.limit as usize).clamp(1, HISTORY_EVENTS_MAX);
         let deadline =
             Instant::now() + Duration::from_millis(request.wait_ms).min(HISTORY_WAIT_MAX);
         let needed = (!request.any_copy).then_some(after.shard);
         let mut changes = self.subscribe_to_shard(after.shard)?;
-        let _reader = self.readers.try_acquire().map_err(|_| {
-            Status::resource_exhausted(format!(
-                "too many clients are reading events from this queue node (limit \
+        let _reader = self
+            .readers
+            .take_bounded(caller.share(), 0)
+            .await
+            .ok_or_else(|| {
+                Status::resource_exhausted(format!(
+                    "too many clients are reading events from this queue node (limit \
                  {CONCURRENT_READERS_MAX}); try again later"
-            ))
-        })?;
+                ))
+            })?;
         loop {
             self.check_shards_available(needed.as_slice())?;
             let (began, filter) = (Instant::now(), filter.clone());
             let page = self
-                .run_blocking_query(&self.cursors, move |store| {
+                .run_blocking_query(&self.cursors, &caller, move |store| {
                     store.read(after, &filter, limit)
                 })
                 .await?;
@@ -204,10 +213,11 @@ impl history_server::History for History {
     }
 
     async fn seek(&self, request: Request<v1::SeekEventsRequest>) -> RpcResult<v1::EventId> {
-        let (v1::SeekEventsRequest { shard, time_ms }, _) = authorize_history_request(request)?;
+        let (v1::SeekEventsRequest { shard, time_ms }, caller, _) =
+            authorize_history_request(request)?;
         self.check_shards_available(&[shard])?;
         let cursor = self
-            .run_blocking_query(&self.cursors, move |store| {
+            .run_blocking_query(&self.cursors, &caller, move |store| {
                 store.cursor_at_time(shard, time_ms)
             })
             .await?;
@@ -215,7 +225,7 @@ impl history_server::History for History {
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> RpcResult<v1::ReportResponse> {
-        let (request, tenant) = authorize_history_request(request)?;
+        let (request, caller, tenant) = authorize_history_request(request)?;
         let mut query = ReportQuery::try_from(request.query.unwrap_or_default())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         query.tenant = tenant.or(query.tenant);
@@ -234,13 +244,13 @@ impl history_server::History for History {
         );
         self.check_shards_available(&shards)?;
         let mut table = self
-            .run_blocking_query(&self.searches, move |store| {
+            .run_blocking_query(&self.searches, &caller, move |store| {
                 store.compute_report_partition(&shards, &query, part)
             })
             .await?;
         table.gaps.retain(|gap| self.is_visible_to_clients(gap));
         let encoded = self
-            .run_blocking_query(&self.cursors, move |_| Ok(table.to_bytes()))
+            .run_blocking_query(&self.cursors, &caller, move |_| Ok(table.to_bytes()))
             .await?;
         Ok(Response::new(v1::ReportResponse {
             table: encoded.into(),
@@ -277,11 +287,11 @@ impl history_server::History for History {
         &self,
         request: Request<v1::ExportEventsRequest>,
     ) -> RpcResult<v1::ExportEventsResponse> {
-        require_permission(&request, RpcPermission::Peer)?;
+        let caller = Caller::authorize(&request, RpcPermission::Peer)?;
         let v1::ExportEventsRequest { shard, entries } = request.into_inner();
         let v1::EntryRange { first, last } = entries.unwrap_or_default();
         let export = self
-            .run_blocking_query(&self.cursors, move |store| {
+            .run_blocking_query(&self.cursors, &caller, move |store| {
                 store.export_events(shard, first..=last)
             })
             .await?;
