@@ -260,6 +260,36 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_tenants_large_calls_are_complete_but_use_small_log_entries() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut queue, edge) = start_queue_with_tenant(dir.path()).await?;
+    for shop_items in [600, 0, 1, 300] {
+        append_two_tenant_message(&edge, shop_items).await;
+    }
+    let shop = queue.client_for_role("shop")?;
+    let (mail, all) = (shop.admin_client(), ItemFilter::default());
+    let page = mail.list_queue_items_page(0, &all, None, 1_000).await?;
+    assert_eq!((page.items.len(), page.more), (901, false));
+
+    let items = page.items.into_iter().filter_map(|one| one.item).collect();
+    let acted = mail
+        .apply_action(AdminAction::Hold, items, "bob", "")
+        .await?;
+    assert_eq!((acted.done, acted.missing), (901, 0));
+    let summary = mail.queue_summary(0).await?;
+    assert_eq!((summary.messages, summary.held), (3, 901));
+
+    let held = EventFilter {
+        kinds: vec![EventKind::Held],
+        ..EventFilter::default()
+    };
+    let events = shop.history().find_events(&held, 1_000).await?;
+    let entries = events.chunk_by(|a, b| a.id.index == b.id.index);
+    assert_eq!(entries.map(<[_]>::len).max(), Some(100));
+    Ok(queue.stop_node(1).await??)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_edge_with_read_access_may_only_drop_mail() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut queue, edge) = start_queue_with_tenant(dir.path()).await?;

@@ -30,6 +30,9 @@ pub const SUMMARY_DESTINATIONS_MAX: usize = 1_000;
 /// Maximum lead of a message ID's timestamp, taken from an edge's clock, over cluster time, in ms.
 const ID_CLOCK_SKEW_MAX_MS: u64 = 600_000;
 
+/// Reading this many recipients costs about as much as scanning one item.
+const RECIPIENTS_PER_SCANNED_ITEM: usize = 4;
+
 /// Number of rows read from a table at a time.
 const PAGE_ROWS: usize = 256;
 
@@ -145,10 +148,24 @@ pub fn list_items(
     after: Option<ItemId>,
     limit: usize,
 ) -> ItemListPage {
+    scan_items(rows, filter, after, limit, scan_budget(limit))
+}
+
+/// Returns how many items to scan for a page of `limit` items. A short page scans fewer, because
+/// its caller is interactive and needs a quick response.
+pub fn scan_budget(limit: usize) -> usize {
+    (limit.saturating_mul(20)).clamp(LIST_SCAN_ROWS_MAX / 10, LIST_SCAN_ROWS_MAX)
+}
+
+/// Like [`list_items`], but scans at most `scan_max` items, and fewer if they have many recipients.
+pub fn scan_items(
+    rows: &mut impl Rows,
+    filter: &ItemFilter,
+    after: Option<ItemId>,
+    limit: usize,
+    scan_max: usize,
+) -> ItemListPage {
     let limit = limit.clamp(1, LIST_ITEMS_MAX);
-    // Scan fewer rows for a short page, because such a caller is interactive and needs a quick
-    // response.
-    let scan_max = (limit * 20).clamp(LIST_SCAN_ROWS_MAX / 10, LIST_SCAN_ROWS_MAX);
     let first = filter.message.map(|message| ItemId { message, number: 0 });
     let mut last = after.filter(|after| first.is_none_or(|first| *after >= first));
     let mut list = ItemListPage::default();
@@ -168,13 +185,14 @@ pub fn list_items(
             {
                 return list;
             }
-            if list.items.len() == limit || scanned == scan_max {
+            if list.items.len() == limit || scanned >= scan_max {
                 list.next = last;
                 return list;
             }
             scanned += 1;
             last = Some(id);
-            list.items.extend(list_item_if_matching(rows, filter, id));
+            list.items
+                .extend(list_item_if_matching(rows, filter, id, &mut scanned));
         }
         if !whole {
             return list;
@@ -200,10 +218,12 @@ fn item_id_page(rows: &mut impl Rows, filter: &ItemFilter, from: Option<&ItemId>
     }
 }
 
+/// Adds the cost of the recipients that it reads to `scanned`.
 fn list_item_if_matching(
     rows: &mut impl Rows,
     filter: &ItemFilter,
     id: ItemId,
+    scanned: &mut usize,
 ) -> Option<ListedItem> {
     let item = rows.items().get(&id)?;
     let differs = filter.state.is_some_and(|state| state != item.state.name())
@@ -236,6 +256,9 @@ fn list_item_if_matching(
     } else {
         LIST_RECIPIENTS_MAX
     };
+    if filter.recipient.is_some() || item.recipients_left < item.recipients {
+        *scanned += item.recipients as usize / RECIPIENTS_PER_SCANNED_ITEM;
+    }
     let open = unfinished_recipients(rows, id, &item, shown as usize);
     let mut recipients: Vec<Arc<str>> = open.iter().map(|row| row.address.clone()).collect();
     if filter.recipient.is_some() {

@@ -11,7 +11,7 @@ mod history;
 mod log_thread;
 pub mod placement_sync;
 pub mod quarantine;
-mod queries;
+pub(crate) mod queries;
 mod raft_thread;
 mod recover;
 mod replicas;

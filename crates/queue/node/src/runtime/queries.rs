@@ -15,7 +15,7 @@ use queue::{
     Annotations, Item, ItemId, ItemState, Message, MessageOutcome, RecipientResult, Timestamp,
 };
 use replica::collect::{BodyReadError, BodyReader};
-use replica::wire::log::{parse_message_id, to_item_ref};
+use replica::wire::log::{item_id_from_wire, parse_message_id, to_item_ref};
 
 use crate::event::{ShardRequest, StateThreadEvent};
 use crate::runtime::{BodyFetchError, BodyRepairer};
@@ -25,7 +25,13 @@ pub use rate_limited::LeaderView;
 const DEFAULT_PAGE_SIZE: usize = 1_000;
 
 /// Bytes of labels at which a page of a list ends early, so that it fits in one gRPC message.
-const PAGE_LABEL_BYTES_MAX: usize = 512 << 10;
+pub const PAGE_LABEL_BYTES_MAX: usize = 512 << 10;
+
+/// Maximum recipients that one log entry holds, releases or drops. Each gets a history event.
+pub const ACTION_RECIPIENTS_MAX: u32 = 20_000;
+
+/// The work of changing one item, as a number of recipients.
+const ITEM_COST_RECIPIENTS: u32 = 9;
 
 impl ShardRequest {
     /// Returns the ID of the shard that the request queries.
@@ -74,10 +80,28 @@ impl ShardRequest {
 pub fn answer_query(query: ShardRequest, rows: &mut impl ShardRows, leader_view: &LeaderView<'_>) {
     match query {
         ShardRequest::Summary(request, to) => drop(to.send(summary(&request, rows, leader_view))),
-        ShardRequest::List(request, to) => drop(to.send(list(&request, rows, leader_view))),
+        ShardRequest::List(request, to) => {
+            let scan_max = view::scan_budget(page_size(request.limit));
+            drop(to.send(list(&request, scan_max, rows, leader_view)))
+        }
         ShardRequest::Show(request, to) => drop(to.send(show_message(&request, rows, leader_view))),
         ShardRequest::Locate(request, to) => drop(to.send(Ok(locate_body_range(&request, rows)))),
         ShardRequest::Act(..) | ShardRequest::TenantScoped(..) => {}
+    }
+}
+
+/// Shortens an action to the items that have `recipients_max` recipients, but at least one item.
+/// The caller sees from the response's counts which items remain.
+pub fn cut_action(request: &mut v1::ActRequest, recipients_max: u32, rows: &mut impl ShardRows) {
+    let mut cost = 0;
+    let is_excess = |named: &v1::ItemRef| {
+        let id = item_id_from_wire(Some(named.clone())).ok();
+        let item = id.and_then(|id| rows.items().get(&id));
+        cost += ITEM_COST_RECIPIENTS + item.map_or(0, |item| item.recipients);
+        cost > recipients_max
+    };
+    if let Some(fitting) = request.items.iter().position(is_excess) {
+        request.items.truncate(fitting.max(1));
     }
 }
 
@@ -126,6 +150,7 @@ fn summary(
 
 fn list(
     request: &v1::ListRequest,
+    scan_max: usize,
     rows: &mut impl ShardRows,
     live: &LeaderView<'_>,
 ) -> v1::ListResponse {
@@ -159,8 +184,8 @@ fn list(
                 .0,
         ),
     };
-    let after = replica::wire::log::item_id_from_wire(request.after.clone()).ok();
-    let mut list = view::list_items(rows, &filter, after, page_size(request.limit));
+    let after = item_id_from_wire(request.after.clone()).ok();
+    let mut list = view::scan_items(rows, &filter, after, page_size(request.limit), scan_max);
     let mut items = Vec::with_capacity(list.items.len());
     let mut label_bytes = 0;
     for l in &list.items {
@@ -309,7 +334,10 @@ fn show_message(
         } => {
             let items = items.iter().map(|(id, item)| {
                 let node = view::lease_holder(rows, item);
-                let own = recipients.iter().filter(|(key, _)| key.item == *id);
+                let first = recipients.partition_point(|(key, _)| key.item < *id);
+                let own = recipients[first..]
+                    .iter()
+                    .take_while(|(key, _)| key.item == *id);
                 let last = view::last_deferral(own.map(|(_, row)| row), item);
                 item_summary(*id, item, &message, node.as_deref(), last, live)
             });

@@ -157,24 +157,34 @@ impl Admin for GrpcServices {
         &self,
         request: Request<v1::SummaryRequest>,
     ) -> Result<Response<v1::SummaryResponse>, Status> {
-        self.authorize_and_query_shard(request, ShardRequest::Summary)
-            .await
+        let page = match authorize_mail_query(request)? {
+            (Some(tenant), request) => self.summary_in_slices(&tenant, request).await,
+            (None, request) => {
+                self.query_shard_as(None, request, ShardRequest::Summary)
+                    .await
+            }
+        };
+        page.map(Response::new)
     }
 
     async fn list(
         &self,
         request: Request<v1::ListRequest>,
     ) -> Result<Response<v1::ListResponse>, Status> {
-        self.authorize_and_query_shard(request, ShardRequest::List)
-            .await
+        let page = match authorize_mail_query(request)? {
+            (Some(tenant), request) => self.list_in_slices(&tenant, request).await,
+            (None, request) => self.query_shard_as(None, request, ShardRequest::List).await,
+        };
+        page.map(Response::new)
     }
 
     async fn show(
         &self,
         request: Request<v1::ShowRequest>,
     ) -> Result<Response<v1::ShowResponse>, Status> {
-        self.authorize_and_query_shard(request, ShardRequest::Show)
-            .await
+        let (tenant, request) = authorize_mail_query(request)?;
+        let shown = self.query_shard_as(tenant.as_deref(), request, ShardRequest::Show);
+        shown.await.map(Response::new)
     }
 
     async fn read_content(
@@ -188,10 +198,7 @@ impl Admin for GrpcServices {
             shard: params.shard,
             message: params.message,
         });
-        let shown = self
-            .authorize_and_query_shard(show, ShardRequest::Show)
-            .await?
-            .into_inner();
+        let shown = self.show(show).await?.into_inner();
         let size = shown.items.first().map(|item| item.size);
         let (Some(size), Some(id)) = (size, proto::ulid(&params.message)) else {
             return Ok(Response::new(v1::ReadContentResponse {
@@ -237,8 +244,9 @@ impl Admin for GrpcServices {
                 "an edge node may only cancel queued mail; use an administrator's certificate",
             ));
         }
-        self.authorize_and_query_shard(request, ShardRequest::Act)
-            .await
+        let (tenant, request) = authorize_mail_query(request)?;
+        let counts = self.act_in_slices(tenant.as_deref(), request).await;
+        counts.map(Response::new)
     }
 
     async fn members(
@@ -319,7 +327,7 @@ impl GrpcServices {
         request.length = request.length.min(FETCH_BYTES_MAX);
         let group = raft_group_of_shard(request.shard);
         let mut pieces = match self
-            .query_shard(|to| ShardRequest::Locate(request.clone(), to))
+            .query_shard_as(None, request.clone(), ShardRequest::Locate)
             .await?
         {
             Ok(pieces) => pieces,
@@ -343,45 +351,19 @@ impl GrpcServices {
         })
     }
 
-    /// Runs a query about queued mail. Authorizes the caller and scopes the query to the caller's
-    /// tenant, if any.
-    async fn authorize_and_query_shard<R, T>(
-        &self,
-        request: Request<R>,
-        make_query: fn(R, oneshot::Sender<T>) -> ShardRequest,
-    ) -> Result<Response<T>, Status> {
-        require_permission(&request, RpcPermission::QueuedMail)?;
-        let tenant = request_tenant_scope(&request);
-        let scoped = move |to| {
-            let make_query = make_query(request.into_inner(), to);
-            match tenant {
-                Some(tenant) => ShardRequest::TenantScoped(tenant, Box::new(make_query)),
-                None => make_query,
-            }
-        };
-        self.query_shard(scoped).await.map(Response::new)
-    }
-
-    async fn query_shard<T>(
-        &self,
-        make_query: impl FnOnce(oneshot::Sender<T>) -> ShardRequest,
-    ) -> Result<T, Status> {
+    /// Passes a query to the state thread.
+    pub(super) fn send_query(&self, query: ShardRequest) -> Result<(), Status> {
         self.check_running()?;
-        let (to, answer) = oneshot::channel();
-        let make_query = make_query(to);
-        if make_query.shard() >= self.shards {
+        if query.shard() >= self.shards {
             let text = format!(
                 "shard {} does not exist; this cluster has {} shard(s)",
-                make_query.shard(),
+                query.shard(),
                 self.shards
             );
             return Err(Status::invalid_argument(text));
         }
-        let _ = self
-            .mailboxes
-            .state
-            .send(StateThreadEvent::ShardRequest(make_query));
-        await_response(answer).await
+        let _ = (self.mailboxes.state).send(StateThreadEvent::ShardRequest(query));
+        Ok(())
     }
 
     async fn send_membership_call<T>(
@@ -396,6 +378,12 @@ impl GrpcServices {
             .send(StateThreadEvent::Members(call(to)));
         await_response(answer).await.map(Response::new)
     }
+}
+
+/// Authorizes a call about queued mail. Returns the tenant that it is limited to, if any.
+fn authorize_mail_query<R>(request: Request<R>) -> Result<(Option<String>, R), Status> {
+    require_permission(&request, RpcPermission::QueuedMail)?;
+    Ok((request_tenant_scope(&request), request.into_inner()))
 }
 
 pub(super) async fn await_response<T>(answer: oneshot::Receiver<T>) -> Result<T, Status> {

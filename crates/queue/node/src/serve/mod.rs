@@ -16,6 +16,7 @@ mod record_watch;
 mod records;
 mod reserve;
 mod settle;
+mod shares;
 mod tenant_resources;
 mod unsubscribe;
 
@@ -67,6 +68,7 @@ pub struct GrpcServices {
     pub(crate) node: u64,
     pub(crate) append_permits: Arc<Semaphore>,
     pub(crate) settle_permits: Arc<Semaphore>,
+    pub(crate) turns: shares::StateThreadTurns,
     pub(crate) allocation: mpsc::Sender<crate::allocation::AllocatorEvent>,
     /// Serializes this node's own config writes: reserving recipients from a smart host's quota,
     /// and storing a delivery pause.
@@ -133,6 +135,7 @@ impl GrpcServices {
             unsubscribe: UnsubscribeHandler::new(config),
             append_permits: Arc::new(Semaphore::new(IN_FLIGHT_APPEND_BYTES_MAX)),
             settle_permits: Arc::new(Semaphore::new(IN_FLIGHT_SETTLES_MAX)),
+            turns: Default::default(),
             config_write_lock: Arc::default(),
             next_stream: Arc::new(AtomicU64::new(1)),
         })

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::{GrpcServices, ResponseStream};
+use crate::caller::Caller;
 use crate::event::{IndexedRecordChanges, RecordsCall};
 
 /// Maximum number of responses buffered while HTTP/2 flow control blocks sending. Each holds up to
@@ -21,6 +22,7 @@ const RESPONSE_BUFFER_SIZE: usize = 2;
 struct RecordWatch {
     shard: u32,
     prefix: Bytes,
+    caller: Caller,
     /// The last key covered by the pages sent so far. `None` once the listing is complete.
     listed_up_to: Option<Bytes>,
     to: mpsc::Sender<Result<v1::WatchRecordsResponse, Status>>,
@@ -31,11 +33,13 @@ impl GrpcServices {
         &self,
         shard: u32,
         prefix: Bytes,
+        caller: Caller,
     ) -> ResponseStream<v1::WatchRecordsResponse> {
         let (to, stream) = mpsc::channel(RESPONSE_BUFFER_SIZE);
         let watch = RecordWatch {
             shard,
             prefix,
+            caller,
             listed_up_to: Some(Bytes::new()),
             to,
         };
@@ -86,7 +90,11 @@ impl RecordWatch {
             after,
             limit: 0,
         };
-        let (page, page_index, _) = match services.read_record_page(request).await {
+        let page = tokio::select! {
+            page = services.read_record_page(request, &self.caller) => page,
+            () = self.to.closed() => return None,
+        };
+        let (page, page_index, _) = match page {
             Ok(page) => page?,
             Err(status) => {
                 let _ = self.to.send(Err(status)).await;

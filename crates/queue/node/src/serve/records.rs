@@ -11,18 +11,18 @@ use resource::reputation::{COUNTS_RECORD_PREFIX, HOLD_RECORD_PREFIX, REPUTATION_
 use rpc::client::{CLUSTER_KEY_BYTES, CLUSTER_KEY_SHARD, RECORD_GETS_MAX, SRS_KEY_RECORD_NAME};
 use rpc::grpc::records_server::Records;
 use rpc::identity::request_tenant_scope;
-use rpc::{RpcPermission, require_permission};
-use tokio::sync::{Semaphore, oneshot};
+use rpc::{Role, RpcPermission, require_permission};
+use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 
+use super::shares::finish_in_turn;
 use super::{GrpcServices, ResponseStream};
+use crate::caller::Caller;
 use crate::event::{RecordReadTime, RecordsCall, StateThreadEvent};
 
-/// Maximum concurrent record reads per process. Excess reads wait here, so that they do not delay
-/// mail.
-const CONCURRENT_READS_MAX: usize = 8;
-
-static READ_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_READS_MAX);
+/// A tenant's suppression list may use the disk's size divided by this value, so that it cannot
+/// fill a small disk.
+const SUPPRESSION_DISK_DIVISOR: u64 = 4;
 
 #[tonic::async_trait]
 impl Records for GrpcServices {
@@ -38,6 +38,7 @@ impl Records for GrpcServices {
         } else {
             self.authorize_records_call(&request, shard)?
         };
+        let caller = caller_of(&request);
         let request = request.into_inner();
         for write in &request.writes {
             check_key_length_and_scope(scope.as_deref(), &write.key)?;
@@ -51,10 +52,17 @@ impl Records for GrpcServices {
         let batch = batch_from_request(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let needed_version = batch.min_version();
-        let quota = queue::SUPPRESSION_LIST_BYTES_MAX / u64::from(self.shards);
-        let answer = self
-            .send_records_call(shard, |to| RecordsCall::Write(batch, quota, to))
-            .await;
+        let quota =
+            suppression_list_bytes_max(self.health.disk_usage().limit) / u64::from(self.shards);
+        let turn = match scope {
+            Some(_) => Some(caller.take_turn(&self.turns.writes).await?),
+            None => None,
+        };
+        let answer = self.send_records_call(shard, move |to| RecordsCall::Write(batch, quota, to));
+        let answer = match turn {
+            Some(turn) => finish_in_turn(turn, answer).await?,
+            None => answer.await,
+        };
         let answer = answer.unwrap_or_else(|| v1::WriteRecordsResponse {
             not_leader: self.shard_leader_redirect(shard),
             ..Default::default()
@@ -78,6 +86,7 @@ impl Records for GrpcServices {
         } else {
             self.authorize_records_call(&request, request.get_ref().shard)?
         };
+        let caller = caller_of(&request);
         let v1::GetRecordsRequest { shard, mut keys } = request.into_inner();
         if keys.len() > RECORD_GETS_MAX {
             let text = format!(
@@ -92,12 +101,10 @@ impl Records for GrpcServices {
             // The store caches the key, which would keep the request's whole buffer alive.
             *key = Bytes::copy_from_slice(key);
         }
-        let _permit = READ_PERMITS.acquire().await;
+        let turn = caller.take_turn(&self.turns.record_reads).await?;
+        let found = self.send_records_call(shard, |to| RecordsCall::Get(keys, to));
         let mut answer = v1::GetRecordsResponse::default();
-        match self
-            .send_records_call(shard, |to| RecordsCall::Get(keys, to))
-            .await
-        {
+        match finish_in_turn(turn, found).await? {
             Some(records) => answer.records = records,
             None => answer.not_leader = self.shard_leader_redirect(shard),
         }
@@ -110,14 +117,14 @@ impl Records for GrpcServices {
     ) -> Result<Response<v1::ListRecordsResponse>, Status> {
         let shard = request.get_ref().shard;
         let scope = self.authorize_records_call(&request, shard)?;
-        let tenant = request_tenant_scope(&request);
+        let (tenant, caller) = (request_tenant_scope(&request), caller_of(&request));
         let request = request.into_inner();
         let is_own_rates = tenant.is_some_and(|it| lists_sender_rates(&it, &request.prefix));
         let scope = scope.filter(|_| !is_own_rates);
         check_key_length_and_scope(scope.as_deref(), &request.prefix)?;
         check_key_length_and_scope(None, &request.after)?;
         let mut answer = v1::ListRecordsResponse::default();
-        match self.read_record_page(request).await? {
+        match self.read_record_page(request, &caller).await? {
             Some((page, _, clock)) => {
                 let rows = page.rows.into_iter();
                 answer.records = rows
@@ -139,9 +146,10 @@ impl Records for GrpcServices {
         } else {
             self.authorize_records_call(&request, request.get_ref().shard)?
         };
+        let caller = caller_of(&request);
         let v1::WatchRecordsRequest { shard, prefix } = request.into_inner();
         check_key_length_and_scope(scope.as_deref(), &prefix)?;
-        Ok(Response::new(self.watch_records(shard, prefix)))
+        Ok(Response::new(self.watch_records(shard, prefix, caller)))
     }
 
     async fn unsubscribe(
@@ -185,19 +193,19 @@ impl GrpcServices {
         Ok(None)
     }
 
-    /// Sends a call to the state thread. Returns `None` if this node does not lead the shard or is
-    /// stopping.
-    pub(super) async fn send_records_call<T>(
+    /// Sends a call to the state thread at once. The future yields `None` if this node does not
+    /// lead the shard or is stopping.
+    pub(super) fn send_records_call<T, C: FnOnce(oneshot::Sender<T>) -> RecordsCall>(
         &self,
         shard: u32,
-        call: impl FnOnce(oneshot::Sender<T>) -> RecordsCall,
-    ) -> Option<T> {
+        call: C,
+    ) -> impl Future<Output = Option<T>> + use<T, C> {
         let (to, answer) = oneshot::channel();
         let _ = self.mailboxes.state.send(StateThreadEvent::Records(
             raft_group_of_shard(shard),
             call(to),
         ));
-        answer.await.ok()
+        async { answer.await.ok() }
     }
 
     pub(super) fn shard_leader_redirect(&self, shard: u32) -> Option<v1::NotLeader> {
@@ -211,8 +219,12 @@ impl GrpcServices {
     pub(super) async fn read_record_page(
         &self,
         request: v1::ListRecordsRequest,
+        caller: &Caller,
     ) -> Result<Option<(RecordPage, u64, RecordReadTime)>, Status> {
-        let (permit, shard) = (READ_PERMITS.acquire().await, request.shard);
+        let (permit, shard) = (
+            caller.take_turn(&self.turns.record_reads).await?,
+            request.shard,
+        );
         let scan = self.send_records_call(shard, |to| RecordsCall::Scan(request, to));
         let Some((scan, index, time)) = scan.await else {
             return Ok(None);
@@ -228,6 +240,19 @@ impl GrpcServices {
         };
         let text = format!("failed to read the records of shard {shard}: {cause}");
         Err(Status::internal(text))
+    }
+}
+
+/// Returns the caller of an authorized request. All callers without a tenant have one share.
+fn caller_of<T>(request: &Request<T>) -> Caller {
+    Caller::new(Role::Queue, request_tenant_scope(request))
+}
+
+/// Returns the maximum bytes of one tenant's suppression list. `disk_bytes` is 0 if it is unknown.
+fn suppression_list_bytes_max(disk_bytes: u64) -> u64 {
+    match disk_bytes {
+        0 => queue::SUPPRESSION_LIST_BYTES_MAX,
+        _ => queue::SUPPRESSION_LIST_BYTES_MAX.min(disk_bytes / SUPPRESSION_DISK_DIVISOR),
     }
 }
 
@@ -277,4 +302,15 @@ fn check_key_length_and_scope(scope: Option<&str>, key: &[u8]) -> Result<(), Sta
         return Err(Status::invalid_argument(text));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_suppression_list_cannot_fill_a_small_disk() {
+        let mib = [0, 512, 100_000].map(|disk| suppression_list_bytes_max(disk << 20) >> 20);
+        assert_eq!(mib, [1_024, 128, 1_024]);
+    }
 }

@@ -285,3 +285,21 @@ fn show_finds_queued_and_recently_finished_messages() {
         MessageDetails::Unknown
     );
 }
+
+#[test]
+fn a_search_by_recipient_scans_fewer_items_if_they_have_many() {
+    let mut world = TestShard::new();
+    for n in 0..4 {
+        let facts = sample_envelope(ulid(START_MS, n), &[("a.example", 100)]);
+        world.apply(Command::Append(Box::new(append(
+            facts,
+            Timestamp(u64::MAX),
+        ))));
+    }
+    let filter = ItemFilter {
+        recipient: Some("nobody@a.example".into()),
+        ..ItemFilter::default()
+    };
+    let page = queue::view::scan_items(&mut world.rows, &filter, None, 10, 50);
+    assert_eq!(page.next.unwrap().message, ulid(START_MS, 1));
+}

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use leader::ShardRows;
 use message::Ulid;
 use proto::v1;
-use queue::view::LIST_SCAN_ROWS_MAX;
 use queue::{Annotations, Item, ItemId, ItemState};
 use replica::wire::log::{item_id_from_wire, parse_message_id};
 
@@ -16,6 +15,13 @@ use crate::event::ShardRequest;
 /// A queue item number that no message uses. It replaces the numbers of other tenants' items in a
 /// request, so that they count as missing.
 const NONEXISTENT_ITEM_NUMBER: u32 = u32::MAX;
+
+/// Items that one slice of a tenant's summary or list scans. Mail waits meanwhile.
+pub const SLICE_ROWS: usize = 250;
+/// Maximum items in one slice of a list. Each has its recipients and labels read.
+const SLICE_LISTED_ITEMS_MAX: u32 = 50;
+/// Maximum recipients in one slice of an action. It fits 100 items with one recipient.
+const SLICE_ACTION_RECIPIENTS_MAX: u32 = 1_000;
 
 /// Answers a shard query on behalf of one tenant. An `Act` request (an administrative action on
 /// queue items) is instead restricted to the tenant's items and returned for the leader to propose.
@@ -30,7 +36,7 @@ pub fn answer_tenant_query(
         ShardRequest::List(request, to) => drop(to.send(list(tenant, request, rows, live))),
         ShardRequest::Show(request, to) => drop(to.send(show(tenant, &request, rows, live))),
         ShardRequest::Act(mut request, to) => {
-            request.items.truncate(leader::ADMIN_ACTION_ITEMS_MAX);
+            super::cut_action(&mut request, SLICE_ACTION_RECIPIENTS_MAX, rows);
             for named in &mut request.items {
                 let own = item_id_from_wire(Some(named.clone())).is_ok_and(|id| {
                     let item = rows.items().get(&id);
@@ -84,8 +90,8 @@ fn was_sent_to_other_tenants(tenant: &str, id: &[u8], rows: &mut impl ShardRows)
     is_sender && has_others
 }
 
-/// Counts one page of the tenant's queue items by destination and state. Scans the items because
-/// the shard's counters are not kept per tenant. The client sums the pages.
+/// Counts one slice of the tenant's queue items by destination and state. Scans the items because
+/// the shard's counters are not kept per tenant. The caller sums the slices.
 fn summary(
     tenant: &str,
     request: &v1::SummaryRequest,
@@ -97,9 +103,13 @@ fn summary(
         .parse::<Ulid>()
         .ok()
         .map(|message| ItemId { message, number: 0 });
-    let page = rows.items().range(from.as_ref(), LIST_SCAN_ROWS_MAX + 1);
-    // Leave a message that spans the page boundary to the next page, so that it is counted once.
-    let next = page.get(LIST_SCAN_ROWS_MAX).map(|(id, _)| id.message);
+    // A message that spans the boundary is left to the next slice, so that it is counted once. The
+    // first message must therefore fit, however many items it has.
+    let first = rows.items().range(from.as_ref(), 1).pop();
+    let first = first.and_then(|(id, _)| rows.messages().get(&id.message));
+    let length = first.map_or(0, |it| it.items_left as usize).max(SLICE_ROWS);
+    let page = rows.items().range(from.as_ref(), length + 1);
+    let next = page.get(length).map(|(id, _)| id.message);
     let mut messages = BTreeSet::new();
     let mut by_name: BTreeMap<String, v1::DestinationSummary> = BTreeMap::new();
     for (id, item) in page {
@@ -148,7 +158,8 @@ fn list(
         return v1::ListResponse::default();
     }
     filter.tenant = tenant.to_owned();
-    let mut found = super::list(&request, rows, live);
+    request.limit = request.limit.min(SLICE_LISTED_ITEMS_MAX);
+    let mut found = super::list(&request, SLICE_ROWS, rows, live);
     retain_tenant_items(tenant, &mut found.items);
     let message = |item: &v1::ItemSummary| item.item.clone().unwrap_or_default().message;
     for items in found.items.chunk_by_mut(|a, b| message(a) == message(b)) {

@@ -748,7 +748,8 @@ impl StateThread {
                     self.handle_query(act);
                 }
             }
-            ShardRequest::Act(request, reply) => {
+            ShardRequest::Act(mut request, reply) => {
+                queries::cut_action(&mut request, queries::ACTION_RECIPIENTS_MAX, rows);
                 let id = self.replies.add_request(ReplySender::Act(reply));
                 self.with_leader(group, |leader, cx| {
                     leader.propose_admin_action(id, &request, cx)
@@ -1883,7 +1884,8 @@ fn suppression_list_full_response(tenant: &str) -> v1::WriteRecordsResponse {
     v1::WriteRecordsResponse {
         outcome: v1::WriteRecordsOutcome::Full.into(),
         text: format!(
-            "the suppression list of tenant {tenant} has reached its limit of {} MiB; remove entries first",
+            "the suppression list of tenant {tenant} has reached its limit of {} MiB, or of a \
+             quarter of the queue's disk; remove entries first",
             queue::SUPPRESSION_LIST_BYTES_MAX >> 20
         ),
         ..Default::default()
