@@ -69,6 +69,9 @@ pub struct Event {
     /// Whether the recipient is an archive that gets a copy.
     #[prost(bool, tag = "18")]
     pub is_archive: bool,
+    /// The account or network that sent the mail, or empty. Absent before state machine version 7.
+    #[prost(string, optional, tag = "19")]
+    pub principal: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(oneof = "event::Detail", tags = "20, 21, 22, 23, 24")]
     pub detail: ::core::option::Option<event::Detail>,
 }

@@ -93,6 +93,9 @@ pub struct Event {
     pub original_recipient: Arc<str>,
     /// The recipient is an archive. Its copy counts in no report or rate.
     pub is_archive: bool,
+    /// The account or network that sent the mail, or empty for inbound mail and bounces. `None`
+    /// before storage version 7, when only the details of the `Accepted` event have it.
+    pub principal: Option<Arc<str>>,
     /// Kind-specific details.
     pub detail: EventDetail,
 }

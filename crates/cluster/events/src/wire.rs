@@ -131,6 +131,7 @@ impl Event {
             original_sender: (*self.original_sender).to_owned(),
             original_recipient: (*self.original_recipient).to_owned(),
             is_archive: self.is_archive,
+            principal: self.principal.as_deref().map(str::to_owned),
             detail,
         }
     }
@@ -200,6 +201,7 @@ impl TryFrom<v1::Event> for Event {
             original_sender: event.original_sender.into(),
             original_recipient: event.original_recipient.into(),
             is_archive: event.is_archive,
+            principal: event.principal.map(Arc::from),
             detail,
         })
     }
@@ -301,6 +303,7 @@ mod tests {
             send_at_ms: 9,
             original_sender: "root".into(),
             original_recipient: "staff@a.example".into(),
+            principal: Some("".into()),
             ..Event::default()
         };
         // The third event is for a tenant that only receives message 1.

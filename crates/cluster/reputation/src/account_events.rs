@@ -1,7 +1,8 @@
 //! Finds the account that sent the mail of each event.
 //!
-//! Only `accepted` events record the account. The other events of the same item are joined to them
-//! here, in the client, so a query by account reads every event in its time span.
+//! The history has no index of accounts, so a query by account reads every event in its time span.
+//! Before storage version 7, only `accepted` events record the account. The other events of the
+//! same item are joined to them here, in the client.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -91,7 +92,10 @@ impl AccountEventReader {
             if self.cache.lock().len() >= CACHED_ITEMS_MAX {
                 self.cache.lock().clear();
             }
-            self.cache_principal(&event);
+            // An event that has its principal needs no join, and neither do the later ones.
+            if event.principal.is_none() {
+                self.cache_principal(&event);
+            }
             if event.kind == EventKind::Gap {
                 found.push((event, Principal::default()));
             } else if filter.kinds.is_empty() || filter.kinds.contains(&event.kind) {
@@ -111,6 +115,9 @@ impl AccountEventReader {
     }
 
     async fn look_up_principal(&self, event: &Event) -> Result<Principal, CallError> {
+        if let Some(principal) = &event.principal {
+            return Ok(Principal(principal.clone()));
+        }
         let key = (event.message, event.item);
         let is_cached = self.cache.lock().contains_key(&key);
         if !is_cached {

@@ -2237,6 +2237,7 @@ impl ShardApplier<'_> {
     ) {
         let (id, item, message) = subject;
         let annotations = self.annotations_for_event(subject);
+        let has_principal = self.supports_version(version::FULL_ACCOUNTING_VERSION);
         self.push_event(Event {
             id: EventId::default(),
             time_ms: 0,
@@ -2254,6 +2255,7 @@ impl ShardApplier<'_> {
             original_sender: annotations.original_sender,
             original_recipient: original_recipient.cloned().unwrap_or_default(),
             is_archive: item.is_archive,
+            principal: has_principal.then(|| item.principal(message).into()),
             node,
             detail,
         });

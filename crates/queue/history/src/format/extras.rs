@@ -1,7 +1,7 @@
-//! The fields that storage version 6 added to events.
+//! The fields that storage versions 6 and 7 added to events.
 //!
 //! They are encoded apart from the other fields, and only where an event has one. No event has one
-//! before that version is active, so a node writes the files and exports of earlier releases for as
+//! before its version is active, so a node writes the files and exports of earlier releases for as
 //! long as it can be rolled back or have such a release as its peer.
 
 use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
@@ -16,12 +16,17 @@ pub const SOURCE_ADDRESS_FIELD: usize = 5;
 const TEXT_COUNT: usize = 6;
 /// The bit for the send time in the mask of stored fields. The lower bits stand for the texts.
 const SEND_TIME_FLAG: u8 = 1 << TEXT_COUNT;
+/// The mask of the fields of version 6. Extras that store all of them take nothing from a model.
+const VERSION_6_FIELDS: u8 = (SEND_TIME_FLAG << 1) - 1;
+/// The bit for the principal, which version 7 added.
+const PRINCIPAL_FLAG: u8 = SEND_TIME_FLAG << 1;
 
-/// An event's send time, labels, original addresses and source address.
+/// An event's send time, labels, original addresses, source address and principal.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct RowExtras<'a> {
     pub send_at_ms: u64,
     pub texts: [&'a [u8]; TEXT_COUNT],
+    pub principal: Option<&'a [u8]>,
 }
 
 impl<'a> RowExtras<'a> {
@@ -39,11 +44,14 @@ impl<'a> RowExtras<'a> {
                 event.original_recipient.as_bytes(),
                 source.as_bytes(),
             ],
+            principal: event.principal.as_deref().map(str::as_bytes),
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.send_at_ms == 0 && self.texts.iter().all(|text| text.is_empty())
+        self.send_at_ms == 0
+            && self.principal.is_none()
+            && self.texts.iter().all(|text| text.is_empty())
     }
 
     pub fn tags(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
@@ -71,6 +79,12 @@ impl<'a> RowExtras<'a> {
                 put_length_prefixed_bytes(out, text);
             }
         }
+        let model = model.filter(|_| out[mask_at] != VERSION_6_FIELDS);
+        if self.principal != model.and_then(|model| model.principal) {
+            out[mask_at] |= PRINCIPAL_FLAG;
+            out.push(self.principal.is_some().into());
+            put_length_prefixed_bytes(out, self.principal.unwrap_or_default());
+        }
     }
 
     /// Reads the output of [`RowExtras::write`], taking the other fields from `model`.
@@ -83,6 +97,12 @@ impl<'a> RowExtras<'a> {
             if mask & (1 << field) != 0 {
                 *text = from.read_prefixed_bytes()?;
             }
+        }
+        if mask & PRINCIPAL_FLAG != 0 {
+            let ([is_known], text) = (from.read_array()?, from.read_prefixed_bytes()?);
+            model.principal = (is_known != 0).then_some(text);
+        } else if mask == VERSION_6_FIELDS {
+            model.principal = None;
         }
         Some(model)
     }

@@ -203,6 +203,7 @@ impl<'a> EventRow<'a> {
             original_sender: to_arc_str_lossy(self.extras.texts[ORIGINAL_SENDER_FIELD]),
             original_recipient: to_arc_str_lossy(self.extras.texts[ORIGINAL_RECIPIENT_FIELD]),
             is_archive: self.is_archive(),
+            principal: self.extras.principal.map(to_arc_str_lossy),
             detail: self.decode_detail(),
         }
     }

@@ -91,6 +91,8 @@ fn add_random_extras(rng: &mut StdRng, event: &mut Event) {
         let labels = EventLabels::new(tags.iter().copied(), [("order", &*order)], tags[0]);
         event.labels = Some(labels.into());
     }
+    let principals = [None, Some(""), Some("account web@shop of shop")];
+    event.principal = principals[message as usize % 3].map(Arc::from);
     if message.is_multiple_of(7) {
         event.send_at_ms = event.accepted_ms + 50_000;
         event.original_sender = "root".into();

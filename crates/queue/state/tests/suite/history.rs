@@ -185,3 +185,16 @@ fn an_item_that_starts_out_failed_or_discarded_ends_at_once() {
         assert_eq!(recipients, awaits_bounce.then_some(2));
     }
 }
+
+#[test]
+fn every_event_names_the_principal_from_version_7() {
+    for (version, is_named) in [(6, false), (7, true)] {
+        let mut shard = shard_with_leased_item(1);
+        shard.apply(Command::SetVersion { version });
+        let results = vec![sample_recipient_result(0, DeliveryVerdict::Delivered)];
+        let events = apply_and_expect_events(&mut shard, settle_command(results), &[Delivered]);
+        let sent = sample_envelope(item().message, &[("a.example", 1)]);
+        let expected = is_named.then_some(&*sent.origin.principal);
+        assert_eq!(events[0].principal.as_deref(), expected);
+    }
+}
