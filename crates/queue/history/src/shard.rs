@@ -1,5 +1,6 @@
 //! A shard's stored event history and its gaps (ranges of log entries whose events are missing).
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use crate::format::export::RetentionFloor;
 use crate::format::run::EventRun;
 use crate::format::segment::Segment;
 use crate::format::span::LogEntrySpan;
+use crate::format::usage::TenantKey;
 
 /// Maximum number of reasons for missing events (gaps) remembered per shard. They are held only in
 /// memory, and are also logged.
@@ -20,6 +22,8 @@ const GAP_CAUSES_MAX: usize = 64;
 pub struct ShardHistory {
     pub number: u32,
     pub floor: RetentionFloor,
+    /// The later retention boundaries of the tenants that used more than their share of the space.
+    pub tenant_floors: BTreeMap<TenantKey, RetentionFloor>,
     /// The segment files with events newer than the retention boundary `floor`, in log order and
     /// without overlap.
     pub segments: Vec<Arc<Segment>>,
@@ -68,6 +72,32 @@ impl ShardHistory {
             number,
             ..Self::default()
         }
+    }
+
+    /// Returns the history as it is for one tenant, whose events may have expired sooner.
+    pub fn for_tenant(self: Arc<Self>, tenant: &str) -> Arc<Self> {
+        let Some(&floor) = self.tenant_floors.get(&TenantKey::new(tenant.as_bytes())) else {
+            return self;
+        };
+        let mut own = Arc::unwrap_or_clone(self);
+        own.floor = own.floor.max(floor);
+        own.segments
+            .retain(|segment| segment.span.last > floor.index);
+        Arc::new(own)
+    }
+
+    /// Returns the range of Raft log entries in which only some tenants' events have expired.
+    pub fn partly_expired_range(&self) -> Option<MissingEventRange> {
+        let floors = self.tenant_floors.values();
+        let floors = floors.filter(|floor| floor.index > self.floor.index);
+        Some(MissingEventRange {
+            first: self.floor.index + 1,
+            last: floors.clone().map(|floor| floor.index).max()?,
+            since_ms: self.floor.until_ms,
+            until_ms: floors.map(|floor| floor.until_ms).max()?,
+            cause: "the events of the tenants with the most events were deleted to stay within \
+                    spec.events.maxShare",
+        })
     }
 
     /// Returns the cursor positioned after all events of the Raft log entry at `index`.

@@ -159,7 +159,7 @@ impl HistoryStore {
         filter: &EventFilter,
         limit: usize,
     ) -> Result<EventPage, Error> {
-        self.run_query_with_repair(&[after.shard], |shards| {
+        self.run_query_with_repair(&[after.shard], filter.tenant.as_deref(), |shards| {
             query::read_page(&shards[0], after, filter, limit)
         })
     }
@@ -167,7 +167,7 @@ impl HistoryStore {
     /// Returns the cursor before the first event or gap marker at or after `time_ms`. Pass
     /// `u64::MAX` to seek to the end.
     pub fn cursor_at_time(&self, shard: u32, time_ms: u64) -> Result<EventId, Error> {
-        self.run_query_with_repair(&[shard], |shards| {
+        self.run_query_with_repair(&[shard], None, |shards| {
             query::cursor_at_time(&shards[0], time_ms)
         })
     }
@@ -184,7 +184,7 @@ impl HistoryStore {
             since_ms: filter.since_ms.max(self.shared.retention_cutoff_ms()),
             ..filter.clone()
         };
-        self.run_query_with_repair(shards, |shards| {
+        self.run_query_with_repair(shards, filter.tenant.as_deref(), |shards| {
             query::find_newest_events(shards, &filter, limit, &self.cancellation)
         })
     }
@@ -228,7 +228,7 @@ impl HistoryStore {
             since_ms: query.since_ms.max(self.shared.retention_cutoff_ms()),
             ..query.clone()
         };
-        self.run_query_with_repair(shards, |shards| {
+        self.run_query_with_repair(shards, query.tenant.as_deref(), |shards| {
             query::compute_report(shards, &query, part, &self.cancellation)
         })
     }
@@ -240,7 +240,7 @@ impl HistoryStore {
         shard: u32,
         entries: RangeInclusive<u64>,
     ) -> Result<ExportedEvents, Error> {
-        self.run_query_with_repair(&[shard], |shards| {
+        self.run_query_with_repair(&[shard], None, |shards| {
             query::export_events(&shards[0], &entries)
         })
     }
@@ -267,11 +267,12 @@ impl HistoryStore {
             .map_err(|_| io::ErrorKind::TimedOut.into())
     }
 
-    /// Runs a query on a snapshot of the shards. If it meets a damaged file, that is repaired and
-    /// the query starts again.
+    /// Runs a query about one tenant or all on a snapshot of the shards. If it meets a damaged
+    /// file, that is repaired and the query starts again.
     fn run_query_with_repair<T>(
         &self,
         shards: &[u32],
+        tenant: Option<&str>,
         run: impl Fn(&[Arc<ShardHistory>]) -> Result<T, QueryError>,
     ) -> Result<T, Error> {
         self.shared
@@ -282,6 +283,10 @@ impl HistoryStore {
             let snapshot: Vec<_> = shards
                 .iter()
                 .map(|shard| self.shared.shard_snapshot(*shard))
+                .map(|shard| match tenant {
+                    Some(tenant) => shard.for_tenant(tenant),
+                    None => shard,
+                })
                 .collect();
             match run(&snapshot) {
                 Ok(answer) => return Ok(answer),

@@ -16,7 +16,7 @@ pub const SEARCH_LABEL_BYTES_MAX: usize = 34 << 20;
 pub const REPORT_TAGS_PER_TENANT_MAX: usize = 2_000;
 
 /// Limits on how much event history is kept. The oldest events are deleted when either limit is
-/// reached.
+/// reached. For the size limit, those of the tenants that use the most go first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetentionLimits {
     /// Maximum age in days. 0 disables the history and deletes it.

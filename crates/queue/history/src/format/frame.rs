@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Magic bytes that start each frame, so that a reader can find the next frame after corruption.
 /// They are not valid UTF-8, so no event text contains them.
 const FRAME_MAGIC: [u8; 3] = [0xff, b'H', b'1'];
-const FRAME_HEADER_BYTES: usize = 16;
+pub const FRAME_HEADER_BYTES: usize = 16;
 
 /// Frame type. The discriminants are persisted.
 #[derive(Clone, Copy)]
@@ -18,6 +18,7 @@ pub enum FrameType {
     Rollup = 4,
     Directory = 5,
     Export = 6,
+    TenantFloors = 7,
 }
 
 /// Appends a checksummed frame to `out`. The `payload` closure writes the frame's contents.

@@ -12,3 +12,4 @@ pub mod row;
 pub mod run;
 pub mod segment;
 pub mod span;
+pub mod usage;

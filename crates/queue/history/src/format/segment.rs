@@ -7,6 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
@@ -14,6 +15,7 @@ use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 use super::frame::{self, FrameType};
 use super::row::EventRow;
 use super::span::LogEntrySpan;
+use super::usage::TenantUsage;
 use super::{block, bloom, rollup};
 
 /// The errno value `EIO`, which reading an unreadable disk sector returns.
@@ -28,6 +30,7 @@ pub struct Segment {
     pub size_bytes: u64,
     pub path: PathBuf,
     retired: AtomicBool,
+    usage: OnceLock<TenantUsage>,
 }
 
 impl Segment {
@@ -38,7 +41,15 @@ impl Segment {
             size_bytes,
             path,
             retired: AtomicBool::new(false),
+            usage: OnceLock::new(),
         }
+    }
+
+    /// Returns each tenant's part of the file, or nothing if the file cannot be read. The first
+    /// call reads the file's directory.
+    pub fn tenant_usage(&self) -> &TenantUsage {
+        let read = || OpenSegmentFile::open(self).map(|file| file.usage);
+        self.usage.get_or_init(|| read().unwrap_or_default())
     }
 
     /// Marks the segment file for deletion once no query uses it.
@@ -77,6 +88,7 @@ pub struct SegmentBuilder {
     blocks: Vec<(LogEntrySpan, usize)>,
     filters: Vec<u8>,
     rollups: Vec<Vec<u8>>,
+    usage: TenantUsage,
 }
 
 impl SegmentBuilder {
@@ -88,6 +100,7 @@ impl SegmentBuilder {
             });
             self.blocks.push((span, self.bytes.len()));
             put_length_prefixed_bytes(&mut self.filters, &bloom::build_bloom_filter(rows));
+            self.usage.add_block(rows);
             rows.iter().for_each(|row| rollup.count_event_row(row));
         }
         self.rollups.push(rollup.encode());
@@ -97,6 +110,7 @@ impl SegmentBuilder {
     /// its event blocks.
     pub fn add_segment(&mut self, segment: &Segment) -> io::Result<()> {
         let file = OpenSegmentFile::open(segment)?;
+        self.usage.add(&file.usage);
         for (span, range) in &file.blocks {
             file.read_frame(range, FrameType::Block, |block| {
                 frame::write(&mut self.bytes, FrameType::Block, |out| {
@@ -149,6 +163,7 @@ impl SegmentBuilder {
                 span.write(out);
                 put_varint(out, *end as u64);
             }
+            self.usage.write(out);
         });
         out.extend(directory_at.to_le_bytes());
         Some((span, out))
@@ -162,6 +177,7 @@ pub struct OpenSegmentFile {
     pub blocks: Vec<(LogEntrySpan, Range<u64>)>,
     pub filters: Range<u64>,
     pub rollup: Range<u64>,
+    usage: TenantUsage,
 }
 
 impl OpenSegmentFile {
@@ -176,9 +192,10 @@ impl OpenSegmentFile {
             blocks: Vec::new(),
             filters: 0..0,
             rollup: 0..0,
+            usage: TenantUsage::default(),
         };
         let mut end = 0;
-        let (rollup_at, blocks) =
+        let (rollup_at, blocks, usage) =
             this.read_frame(&(directory_at..size_bytes), FrameType::Directory, |bytes| {
                 let mut from = VarintReader(bytes);
                 let rollup_at = from.read_varint()?;
@@ -191,12 +208,13 @@ impl OpenSegmentFile {
                     .iter()
                     .map(|(span, _)| *span)
                     .reduce(LogEntrySpan::join)?;
-                (span == segment.span).then_some((rollup_at, blocks))
+                (span == segment.span).then_some((rollup_at, blocks, TenantUsage::read(&mut from)))
             })?;
         Ok(Self {
             blocks,
             filters: end..rollup_at,
             rollup: rollup_at..directory_at,
+            usage,
             ..this
         })
     }

@@ -39,7 +39,9 @@ pub fn read_page(
     filter: &EventFilter,
     limit: usize,
 ) -> Result<EventPage, QueryError> {
-    let (mut events, mut next) = scan_matching_events(shard, after, filter, limit)?;
+    // A file can reach back before a tenant's retention boundary.
+    let start = after.max(shard.cursor_after(shard.floor.index));
+    let (mut events, mut next) = scan_matching_events(shard, start, filter, limit)?;
     let unread = after
         .index
         .saturating_add((after.number == u32::MAX).into());
@@ -170,8 +172,9 @@ pub fn export_events(
     } else {
         RetentionFloor::default()
     };
-    Ok(ExportedEvents {
-        bytes: export::encode(shard.number, floor, &blocks),
-        next_index,
-    })
+    let mut bytes = export::encode(shard.number, floor, &blocks);
+    let mut tenant_floors = Vec::from_iter(shard.tenant_floors.clone());
+    tenant_floors.retain(|(_, floor)| floor.index >= *entries.start());
+    export::append_tenant_floors(&mut bytes, &tenant_floors);
+    Ok(ExportedEvents { bytes, next_index })
 }

@@ -322,9 +322,12 @@ pub fn compute_report(
     }
     (table.since_ms, table.until_ms) = (since_ms, until_ms.min(unix_ms()));
     for shard in shards {
-        let gaps = shard
-            .gaps()
+        let partly_expired = shard
+            .partly_expired_range()
+            .filter(|_| query.tenant.is_none());
+        let gaps = partly_expired
             .into_iter()
+            .chain(shard.gaps())
             .filter(|gap| gap.until_ms >= since_ms && gap.since_ms < until_ms);
         table.gaps.extend(gaps.map(|gap| gap.event(shard)));
         if let Some(expired) = shard.expired_range() {

@@ -5,6 +5,7 @@ mod codec;
 mod faults;
 mod labels;
 mod model;
+mod shares;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::format::export::RetentionFloor;
 use crate::format::segment::{Segment, SegmentBuilder, corruption_error, is_corruption};
 use crate::format::span::LogEntrySpan;
+use crate::format::usage::TenantKey;
 use crate::shared::SharedHistoryState;
 
 // File names and extensions. The trailing digit is the format version. Files with other names are
@@ -17,6 +18,7 @@ use crate::shared::SharedHistoryState;
 pub const JOURNAL_FILE_NAME: &str = "journal1";
 const SEGMENT_FILE_EXTENSION: &str = "segment1";
 const RETENTION_FLOOR_FILE_EXTENSION: &str = "floor1";
+const TENANT_FLOOR_FILE_EXTENSION: &str = "tenantfloor1";
 /// The name under which each file is written before it is synced and renamed.
 const TEMP_FILE_NAME: &str = "temporary";
 /// Chunk size in bytes for reading a possibly damaged file. An unreadable sector loses its whole
@@ -81,6 +83,20 @@ impl HistoryDirectory {
                     shard.floor = known.max(found);
                     shard.last = shard.floor.index;
                 });
+            } else if let Some((shard, [index, until_ms, tenant])) =
+                parse_file_name(&path, TENANT_FLOOR_FILE_EXTENSION)
+            {
+                let (tenant, found) = (TenantKey(tenant), RetentionFloor { index, until_ms });
+                let known = shared
+                    .shard_snapshot(shard)
+                    .tenant_floors
+                    .get(&tenant)
+                    .copied();
+                if let Some(known) = known {
+                    this.remove_tenant_floor_file(shard, tenant, known.min(found));
+                }
+                let floor = found.max(known.unwrap_or_default());
+                shared.update_shard(shard, |shard| _ = shard.tenant_floors.insert(tenant, floor));
             } else if let Some((shard, [span @ .., serial])) =
                 parse_file_name::<6>(&path, SEGMENT_FILE_EXTENSION)
                 && let Some(span) = LogEntrySpan::from_array(span)
@@ -155,6 +171,29 @@ impl HistoryDirectory {
 
     pub fn remove_retention_floor_file(&self, shard: u32, floor: RetentionFloor) {
         let _ = fs::remove_file(self.retention_floor_path(shard, floor));
+    }
+
+    /// Like [`HistoryDirectory::update_retention_floor_file`], for one tenant's events.
+    pub fn update_tenant_floor_file(
+        &self,
+        shard: u32,
+        tenant: TenantKey,
+        old: RetentionFloor,
+        new: RetentionFloor,
+    ) -> io::Result<()> {
+        let path = self.tenant_floor_path(shard, tenant, new);
+        fs::rename(self.tenant_floor_path(shard, tenant, old), &path)
+            .or_else(|_| fs::write(&path, []))
+    }
+
+    pub fn remove_tenant_floor_file(&self, shard: u32, tenant: TenantKey, floor: RetentionFloor) {
+        let _ = fs::remove_file(self.tenant_floor_path(shard, tenant, floor));
+    }
+
+    fn tenant_floor_path(&self, shard: u32, tenant: TenantKey, floor: RetentionFloor) -> PathBuf {
+        let (RetentionFloor { index, until_ms }, TenantKey(tenant)) = (floor, tenant);
+        let name = format!("{shard}-{index}-{until_ms}-{tenant}.{TENANT_FLOOR_FILE_EXTENSION}");
+        self.path.join(name)
     }
 
     fn retention_floor_path(

@@ -22,6 +22,8 @@ const MERGED_TIME_RANGE_MS_MAX: u64 = 24 * HOUR_MS;
 /// Age at which a shard's in-memory events are written to a segment file and the journal is
 /// rewritten, so that events of quiet shards expire too.
 const TAIL_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
+/// Time after which the rewriting of files pauses for appends and syncs.
+const REWRITE_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Returns the first group of small consecutive segments to merge: one that reaches `target` bytes
 /// or cannot grow further.
@@ -78,8 +80,10 @@ impl HistoryWriter {
         }
     }
 
-    /// Deletes the oldest segment files until both the age and size limits are met.
+    /// Deletes the oldest events until both the age and size limits are met.
     pub(super) fn delete_expired_segments(&mut self) {
+        let pause_at = Instant::now() + REWRITE_TIME_MAX;
+        self.has_more_to_delete = false;
         let cutoff_ms = self.shared.retention_cutoff_ms();
         let future_ms = unix_ms() + HOUR_MS;
         let budget = self
@@ -98,8 +102,17 @@ impl HistoryWriter {
                 .filter_map(|shard| oldest_segment_with_time(&shard.segments, future_ms));
             match firsts.min_by_key(|(_, until_ms)| *until_ms) {
                 Some((oldest, until_ms)) if bytes > budget || until_ms < cutoff_ms => {
-                    let index = oldest.span.last;
-                    self.advance_retention_floor(oldest.shard, RetentionFloor { index, until_ms });
+                    if until_ms < cutoff_ms || !self.delete_events_of_large_tenants(&shards, oldest)
+                    {
+                        let index = oldest.span.last;
+                        self.advance_retention_floor(
+                            oldest.shard,
+                            RetentionFloor { index, until_ms },
+                        );
+                    } else if Instant::now() >= pause_at {
+                        self.has_more_to_delete = true;
+                        return;
+                    }
                 }
                 _ => return,
             }
@@ -117,8 +130,10 @@ impl HistoryWriter {
         let expired = &shard.segments[..shard
             .segments
             .partition_point(|segment| segment.span.last <= floor.index)];
+        self.remove_tenant_floor_files(&shard, floor.index);
         self.shared.update_shard(number, |shard| {
             shard.floor = floor;
+            shard.tenant_floors.retain(|_, own| own.index > floor.index);
             shard.replace_segments(expired, []);
         });
     }

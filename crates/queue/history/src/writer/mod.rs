@@ -4,6 +4,7 @@ mod directory;
 mod journal;
 mod maintenance;
 mod repair;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,6 +38,8 @@ pub struct HistoryWriter {
     retention: RetentionLimits,
     /// Shards with new segments, which may need merging.
     merge_candidates: BTreeSet<u32>,
+    /// Whether the deletion of old events was interrupted to let other work through.
+    has_more_to_delete: bool,
     last_maintenance: Instant,
     last_journal_rewrite: Instant,
 }
@@ -49,6 +52,7 @@ impl HistoryWriter {
             journal: Journal::default(),
             retention: RetentionLimits::default(),
             merge_candidates: BTreeSet::new(),
+            has_more_to_delete: false,
             last_maintenance: Instant::now(),
             last_journal_rewrite: Instant::now(),
         };
@@ -65,7 +69,7 @@ impl HistoryWriter {
 
     pub fn run(mut self) {
         loop {
-            let timeout = if self.merge_candidates.is_empty() {
+            let timeout = if self.merge_candidates.is_empty() && !self.has_more_to_delete {
                 MAINTENANCE_INTERVAL
             } else {
                 Duration::ZERO
@@ -112,7 +116,7 @@ impl HistoryWriter {
             self.run_periodic_maintenance();
         }
         self.flush_largest_event_buffers();
-        if !self.merge_candidates.is_empty() {
+        if !self.merge_candidates.is_empty() || self.has_more_to_delete {
             self.delete_expired_segments();
         }
         self.shared.inbox.mark_batch_done();
@@ -285,6 +289,7 @@ impl HistoryWriter {
                 .for_each(|segment| segment.mark_for_deletion());
             self.directory
                 .remove_retention_floor_file(number, shard.floor);
+            self.remove_tenant_floor_files(&shard, u64::MAX);
             self.journal.close();
         }
     }

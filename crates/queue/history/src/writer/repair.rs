@@ -82,6 +82,13 @@ impl HistoryWriter {
         }
         let (entries, events) = self.store_missing_events(number, &import.runs)?;
         self.shared.counters.lock().imported += events;
+        // The imported range lacks the events that the peer has deleted for single tenants.
+        if let Some(last) = import.runs.last().filter(|_| entries > 0) {
+            for &(tenant, mut floor) in &import.tenant_floors {
+                floor.index = floor.index.min(last.span.last);
+                self.raise_tenant_floor(number, tenant, floor)?;
+            }
+        }
         Ok(expired + entries)
     }
 
