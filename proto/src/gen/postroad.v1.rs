@@ -1694,6 +1694,12 @@ pub struct ReserveRecipientsRequest {
     /// The results since this node's last request.
     #[prost(message, optional, tag = "6")]
     pub results: ::core::option::Option<WarmUpResults>,
+    /// Whose share of a warm-up allowance is used. If empty, shares do not apply.
+    #[prost(string, tag = "7")]
+    pub tenant: ::prost::alloc::string::String,
+    /// How many tenants can send from `source_address`.
+    #[prost(uint32, tag = "8")]
+    pub tenant_count: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveRecipientsResponse {
@@ -1751,6 +1757,19 @@ pub struct WarmUpProgress {
     /// Unix time at which the address was last used for this provider.
     #[prost(uint64, tag = "9")]
     pub last_used_ms: u64,
+    #[prost(message, repeated, tag = "10")]
+    pub tenants: ::prost::alloc::vec::Vec<WarmUpTenant>,
+}
+/// What one tenant has used of a warm-up allowance.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WarmUpTenant {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub reserved: ::core::option::Option<ReservedRecipients>,
+    /// Unix time at which the tenant last used up its share, or 0.
+    #[prost(uint64, tag = "3")]
+    pub ran_out_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WarmUpStatus {
@@ -1776,6 +1795,12 @@ pub struct WarmUpStatus {
     /// If the allowance is used up, the Unix time at which more is expected.
     #[prost(uint64, tag = "9")]
     pub more_at_ms: u64,
+    /// The last two fields concern the request's tenant, as does `more_at_ms` if they are set.
+    #[prost(uint32, tag = "10")]
+    pub used_by_tenant: u32,
+    /// Unused recipients that the tenant cannot have now.
+    #[prost(uint32, tag = "11")]
+    pub kept_for_others: u32,
 }
 /// The stored quota usage of one account.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -127,7 +127,7 @@ async fn a_counter_per_source_address_needs_version_6() -> Result<()> {
                 allowances: vec![100],
                 max_deferral_percent: 10,
             }),
-            results: None,
+            ..Default::default()
         })
     };
     assert_eq!(reserve("").await?.granted, 60);

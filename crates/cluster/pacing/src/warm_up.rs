@@ -18,6 +18,9 @@ pub const OTHER_PROVIDERS: &str = "other";
 /// request. At most thirty such batches per node and day expire unused, which wastes 3% of the
 /// allowance. If the allowance is below this value, a node reserves only what a message needs.
 const BATCHES_PER_ALLOWANCE: u32 = 1_000;
+/// If several tenants share the allowance, a batch is also at most what its tenant has used,
+/// divided by this value. Otherwise the unused batches of many quiet tenants would add up.
+const BATCHES_PER_TENANT_USE: u32 = 64;
 /// Interval at which a node reports its results and learns whether more allowance is available.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before the next request after one has failed.
@@ -26,13 +29,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Why a source address may not send to a provider now.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Declined<'a> {
-    /// The allowance is used up.
+    /// The allowance, or the tenant's share of it, is used up.
     Exhausted(&'a v1::WarmUpStatus),
     /// The last request to the queue failed.
     Unavailable,
 }
 
-/// One node's reservation from an allowance, and the results that it has not reported yet.
+/// One node's reservation from an allowance for one tenant, and the results that it has not
+/// reported yet.
 ///
 /// The caller sends the requests to the queue. It must apply each response before it builds the
 /// next request, or results would be reported twice.
@@ -105,17 +109,23 @@ impl WarmUpShare {
     }
 
     /// Builds a request for at least `missing` recipients that also reports the recorded results.
-    /// The address, provider and schedule are taken from `subject`.
+    /// The address, provider, schedule and tenant are taken from `subject`.
     pub fn request(
         &self,
         subject: v1::ReserveRecipientsRequest,
         missing: u32,
     ) -> v1::ReserveRecipientsRequest {
-        let allowance = self.status().map_or(0, |status| status.allowance);
+        let batch = self.status().map_or(0, |status| {
+            let batch = status.allowance / BATCHES_PER_ALLOWANCE;
+            match subject.tenant_count {
+                0 | 1 => batch,
+                _ => batch.min(status.used_by_tenant / BATCHES_PER_TENANT_USE),
+            }
+        });
         v1::ReserveRecipientsRequest {
             wanted: match missing {
                 0 => 0,
-                _ => missing.max(allowance / BATCHES_PER_ALLOWANCE),
+                _ => missing.max(batch),
             },
             results: Some(self.unreported),
             ..subject
@@ -181,6 +191,19 @@ mod tests {
             assert_eq!(share.charge(&mut charge, 3, now), 0);
             assert_eq!(charge.recipients(), admitted);
             assert_eq!(share.declined(now).is_some(), admitted == 0);
+        }
+    }
+
+    #[test]
+    fn a_quiet_tenant_among_several_reserves_only_what_it_needs() {
+        let (mut share, now) = (WarmUpShare::default(), Instant::now());
+        share.apply_response(&Default::default(), response(0, 100_000), now, now);
+        for (tenant_count, wanted) in [(1, 100), (2, 3)] {
+            let subject = v1::ReserveRecipientsRequest {
+                tenant_count,
+                ..Default::default()
+            };
+            assert_eq!(share.request(subject, 3).wanted, wanted);
         }
     }
 

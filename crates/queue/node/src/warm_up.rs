@@ -5,6 +5,8 @@
 //! hours, so time without mail does not count. If a day had enough deliveries and few deferrals,
 //! the warm-up moves to the next step.
 
+mod shares;
+
 use pacing::warm_up::add_results;
 use proto::v1::{ReserveRecipientsRequest, WarmUpHold, WarmUpProgress, WarmUpStatus};
 
@@ -51,10 +53,16 @@ pub fn reserve(
     };
     let mut granted = 0;
     let reserved = progress.reserved.clone().unwrap_or_default();
+    let unused = limit.saturating_sub(recipient_quota::used(&reserved, now_ms));
+    let available = shares::share_of(&progress, request, unused, now_ms).available;
     if let QuotaReservationResult::Some(recipients, reserved) =
-        recipient_quota::reserve(reserved, limit, request.wanted, now_ms)
+        recipient_quota::reserve(reserved, limit, request.wanted.min(available), now_ms)
     {
         (granted, progress.reserved) = (recipients, Some(reserved));
+    }
+    if request.wanted > 0 && !request.tenant.is_empty() {
+        let ran_out = granted == available;
+        shares::record(&mut progress, &request.tenant, granted, ran_out, now_ms);
     }
     if granted > 0 && progress.day_started_ms == 0 {
         progress.day_started_ms = now_ms;
@@ -65,20 +73,34 @@ pub fn reserve(
     (granted, progress)
 }
 
-/// Returns what nodes and administrators are told about a warm-up.
-pub fn status(mut progress: WarmUpProgress, now_ms: u64) -> WarmUpStatus {
+/// Returns what nodes and administrators are told about a warm-up, and about the share of the
+/// tenant that `request` names, if any.
+pub fn status(
+    mut progress: WarmUpProgress,
+    request: &ReserveRecipientsRequest,
+    now_ms: u64,
+) -> WarmUpStatus {
     end_day_if_over(&mut progress, now_ms);
     let reserved = progress.reserved.as_ref();
     let schedule = progress.schedule.as_ref();
     let steps = schedule.map_or(0, |schedule| schedule.allowances.len() as u32);
+    let allowance = allowance(&progress).unwrap_or(0);
+    let used = reserved.map_or(0, |reserved| recipient_quota::used(reserved, now_ms));
+    let share = shares::share_of(&progress, request, allowance.saturating_sub(used), now_ms);
+    let is_rest_kept = share.available == 0 && share.kept_for_others > 0;
+    let release_ms = is_rest_kept.then(|| shares::next_release_ms(&progress, now_ms));
     WarmUpStatus {
         completed_steps: progress.completed_steps.min(steps),
         steps,
-        allowance: allowance(&progress).unwrap_or(0),
-        used: reserved.map_or(0, |reserved| recipient_quota::used(reserved, now_ms)),
+        allowance,
+        used,
+        used_by_tenant: share.used,
+        kept_for_others: share.kept_for_others,
         results: progress.results,
         hold: progress.hold,
-        more_at_ms: exhausted_until(&progress, now_ms).unwrap_or(0),
+        more_at_ms: exhausted_until(&progress, now_ms)
+            .or(release_ms)
+            .unwrap_or(0),
         source_address: progress.source_address,
         provider: progress.provider,
     }
@@ -164,7 +186,11 @@ mod tests {
     }
 
     fn status_on(progress: &WarmUpProgress, day: u64) -> WarmUpStatus {
-        status(progress.clone(), START_MS + day * DAY_MS)
+        status(
+            progress.clone(),
+            &Default::default(),
+            START_MS + day * DAY_MS,
+        )
     }
 
     #[test]

@@ -8,7 +8,8 @@ use harness::process::{Cluster, LoadGenerator};
 use harness::wait::poll_until_ok;
 
 use super::relay::{
-    self, SHOP_SENDER, SingleProcessRelay, mail_load, pacing_field_yaml, provider_limits_yaml,
+    self, BANK_SENDER, SHOP_SENDER, SingleProcessRelay, mail_load, pacing_field_yaml,
+    provider_limits_yaml,
 };
 use super::{accepted_message_ids, wait_for_deliveries};
 use crate::config::describe_output;
@@ -60,7 +61,15 @@ async fn allowance_survives_restart_and_excess_waits_for_another_address() {
         pool_yaml("out", NEW_SOURCE, "")
     );
     let mut cluster = relay::start_cluster(1, 2, &internet, &resources).await;
-    submit(&cluster, 0..12, "big.test").await;
+    submit(&cluster, 0..11, "big.test").await;
+    // The first tenant's backlog leaves a part of the allowance for the other tenant.
+    wait_for_deliveries(big, 4).await;
+    wait_for_output(&cluster, &["why", "big.test"], &["shares of other tenants"]).await;
+    let mut bank = LoadGenerator::start(
+        &cluster.edges,
+        mail_load(BANK_SENDER, 11..12, &["big.test"]),
+    );
+    bank.wait_until_done().await.unwrap();
     wait_for_deliveries(big, 5).await;
     wait_for_explanation(&cluster, "Waiting: 7 message(s)").await;
 
@@ -126,5 +135,6 @@ async fn overflow_pool_takes_only_the_excess() {
     assert_eq!(accepted_message_ids(provider), Vec::from_iter(0..12));
     let accepted = provider.activity_snapshot().accepted;
     let count = |name: &str| accepted.iter().filter(|one| one.ehlo_name == name).count();
-    assert_eq!((count("new.test"), count("old.test")), (5, 7));
+    // One recipient of the allowance is kept for the other tenant.
+    assert_eq!((count("new.test"), count("old.test")), (4, 8));
 }

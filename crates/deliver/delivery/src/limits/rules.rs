@@ -32,6 +32,8 @@ pub(crate) struct LimitRules {
     tenants: Arc<HashMap<String, v1::SharedLimit>>,
     /// Tenants whose mail for one destination may take different routes.
     routed_by_sender: Arc<HashSet<Arc<str>>>,
+    /// How many tenants can send mail through this node's pool.
+    pub(crate) sending_tenant_count: u32,
     /// Manual pauses, with their end times on this node's clock.
     manual_pauses: Vec<(v1::ManualPause, Option<Instant>)>,
     /// Throttles by provider key.
@@ -113,6 +115,7 @@ impl LimitRules {
     pub(super) fn apply_catalog(&mut self, catalog: &Catalog) {
         self.pacing = catalog.rate_limit_settings().clone();
         let (pool, limits) = catalog.pool_name_and_limits();
+        self.sending_tenant_count = catalog.sending_tenant_count(pool) as u32;
         let field = format!("spec.poolLimits of the DeliveryPool {pool}");
         self.pool =
             build_shared_limit(format!("pool {pool}"), field, limits).map(mark_as_cross_provider);

@@ -26,30 +26,33 @@ const WAIT_MS_MIN: u64 = 1_000;
 const HOUR_MS: u64 = 60 * 60 * 1000;
 const SETTING_NAME: &str = "warmUp in spec.egress.sources of the DeliveryPool";
 
-/// Identifies an allowance. It includes the settings, so that a change takes effect at once.
+/// Identifies a tenant's share of an allowance. It includes the settings, so that a change takes
+/// effect at once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct AllowanceKey {
     address: IpAddr,
     provider: Arc<str>,
+    tenant: Arc<str>,
     settings: Arc<WarmUp>,
 }
 
 impl AllowanceKey {
     /// Returns `None` if the next hop has no allowance. Mail through a smart host has none, since
     /// providers see the smart host's address.
-    fn of(next_hop: &NextHopQueue) -> Option<AllowanceKey> {
+    fn of(next_hop: &NextHopQueue, tenant: &str) -> Option<AllowanceKey> {
         let (source, route) = (next_hop.source.as_ref()?, &next_hop.route);
         let settings = source.warm_up.as_ref().filter(|_| route.is_by_mx())?;
         let provider = route.known_provider_name().unwrap_or(OTHER_PROVIDERS);
         Some(AllowanceKey {
             address: source.address,
             provider: provider.into(),
+            tenant: tenant.into(),
             settings: settings.clone(),
         })
     }
 }
 
-/// The allowance of one source address at one provider.
+/// One tenant's share of the allowance of one source address at one provider.
 #[derive(Debug)]
 pub(crate) struct WarmUpAllowance {
     key: AllowanceKey,
@@ -64,8 +67,13 @@ impl WarmUpAllowance {
         self.share.lock()
     }
 
-    /// Takes up to `wanted` recipients from the allowance.
-    pub(crate) async fn charge(&self, wanted: u32, queue: &QueueClient) -> RecipientBatch {
+    /// Takes up to `wanted` recipients from the allowance, which `tenant_count` tenants share.
+    pub(crate) async fn charge(
+        &self,
+        wanted: u32,
+        tenant_count: u32,
+        queue: &QueueClient,
+    ) -> RecipientBatch {
         let mut charge = RecipientBatch::default();
         if self.share().charge(&mut charge, wanted, now()) == 0 {
             return charge;
@@ -73,23 +81,28 @@ impl WarmUpAllowance {
         let _turn = self.request_lock.lock().await;
         let missing = self.share().charge(&mut charge, wanted, now());
         if missing > 0 {
-            let mut share = self.request(missing, queue).await;
+            let mut share = self.request(missing, tenant_count, queue).await;
             share.charge(&mut charge, wanted, now());
         }
         charge
     }
 
-    async fn refresh_if_due(&self, queue: &QueueClient) {
+    async fn refresh_if_due(&self, tenant_count: u32, queue: &QueueClient) {
         let _turn = self.request_lock.lock().await;
         if self.share().needs_refresh(now()) {
-            drop(self.request(0, queue).await);
+            drop(self.request(0, tenant_count, queue).await);
         }
     }
 
     /// Reserves `missing` recipients and reports the recorded results. The caller must hold
     /// `request_lock`. The share is returned locked, so that no other connection takes the granted
     /// recipients before the caller does.
-    async fn request(&self, missing: u32, queue: &QueueClient) -> MutexGuard<'_, WarmUpShare> {
+    async fn request(
+        &self,
+        missing: u32,
+        tenant_count: u32,
+        queue: &QueueClient,
+    ) -> MutexGuard<'_, WarmUpShare> {
         let key = &self.key;
         let subject = v1::ReserveRecipientsRequest {
             account: key.provider.to_string(),
@@ -98,6 +111,8 @@ impl WarmUpAllowance {
                 allowances: key.settings.allowances().to_vec(),
                 max_deferral_percent: key.settings.deferral_percent_limit(),
             }),
+            tenant: key.tenant.to_string(),
+            tenant_count,
             ..Default::default()
         };
         let (request, sent_at) = (self.share().request(subject, missing), now());
@@ -143,9 +158,13 @@ impl WarmUpAllowance {
             Declined::Exhausted(status) => {
                 let left_ms = status.more_at_ms.saturating_sub(unix_ms()).max(WAIT_MS_MIN);
                 // A time of day would be ambiguous, because the wait can exceed 24 hours.
+                let exception = match status.kept_for_others {
+                    0 => "",
+                    _ => ", except for the shares of other tenants",
+                };
                 let text = format!(
                     "the warm-up allowance of {} recipient(s) a day for {provider} is used \
-                     up ({}); more is expected within {} hour(s)",
+                     up{exception} ({}); more is expected within {} hour(s)",
                     status.allowance,
                     status.describe_step(),
                     left_ms.div_ceil(HOUR_MS)
@@ -171,14 +190,19 @@ impl WarmUpAllowance {
     }
 }
 
-/// The allowances that this node has used: at most one for each source address and provider.
+/// The allowances that this node has used, by source address, provider and tenant.
 #[derive(Debug, Default)]
 pub(crate) struct WarmUpAllowances(Mutex<HashMap<AllowanceKey, Arc<WarmUpAllowance>>>);
 
 impl WarmUpAllowances {
-    /// Returns the allowance that limits a next hop's mail, if any.
-    pub(crate) fn for_next_hop(&self, next_hop: &NextHopQueue) -> Option<Arc<WarmUpAllowance>> {
-        let key = AllowanceKey::of(next_hop)?;
+    /// Returns the allowance that limits a tenant's mail for a next hop, if any. The empty name
+    /// stands for the allowance as a whole.
+    pub(crate) fn for_next_hop(
+        &self,
+        next_hop: &NextHopQueue,
+        tenant: &str,
+    ) -> Option<Arc<WarmUpAllowance>> {
+        let key = AllowanceKey::of(next_hop, tenant)?;
         let mut all = self.0.lock();
         let allowance = all.entry(key).or_insert_with_key(|key| {
             Arc::new(WarmUpAllowance {
@@ -188,6 +212,26 @@ impl WarmUpAllowances {
             })
         });
         Some(allowance.clone())
+    }
+
+    /// Returns why a next hop's address may not send a tenant's mail now. The empty name stands for
+    /// any tenant.
+    pub(crate) fn constraint(
+        &self,
+        next_hop: &NextHopQueue,
+        tenant: &str,
+        now: Instant,
+    ) -> Option<v1::Constraint> {
+        let own = self.for_next_hop(next_hop, tenant)?;
+        if !tenant.is_empty() {
+            return own.constraint(now);
+        }
+        let is_same = |key: &AllowanceKey| {
+            (key.address, &key.provider) == (own.key.address, &own.key.provider)
+        };
+        let all = self.0.lock();
+        let mut shares = all.values().filter(|one| is_same(&one.key));
+        shares.find_map(|one| one.constraint(now))
     }
 
     /// Forgets the allowances that are no longer configured, and returns the others.
@@ -214,6 +258,10 @@ pub(crate) async fn refresh_allowances(
             let mut same = sources.iter().filter(|one| one.address == key.address);
             same.any(|source| source.warm_up.as_ref() == Some(&key.settings))
         });
-        futures::future::join_all(all.iter().map(|one| one.refresh_if_due(&queue))).await;
+        let tenant_count = limits.rules().sending_tenant_count;
+        let refreshes = all
+            .iter()
+            .map(|one| one.refresh_if_due(tenant_count, &queue));
+        futures::future::join_all(refreshes).await;
     }
 }

@@ -129,10 +129,7 @@ impl NextHopDispatcher {
         now: Instant,
     ) -> Option<v1::Constraint> {
         self.obstacle_besides_warm_up(next_hop, mail, now)
-            .or_else(|| {
-                let allowance = self.next_hops.limits.warm_ups.for_next_hop(next_hop)?;
-                allowance.constraint(now)
-            })
+            .or_else(|| (self.next_hops.limits.warm_ups).constraint(next_hop, mail.1, now))
     }
 
     fn obstacle_besides_warm_up(

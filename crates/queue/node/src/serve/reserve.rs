@@ -25,6 +25,8 @@ use crate::warm_up;
 const CONFIG_WRITER_NAME: &str = "postroad-reserved-recipients";
 /// Maximum length in bytes of the name of a smart host account or a provider.
 const ACCOUNT_BYTES_MAX: usize = 64;
+/// Maximum length in bytes of a tenant's name, which is a DNS label.
+const TENANT_BYTES_MAX: usize = 63;
 /// Maximum attempts to store one recipient reservation. The write can conflict with another made
 /// around a leader change.
 const MAX_RESERVATION_WRITE_ATTEMPTS: usize = 3;
@@ -93,6 +95,11 @@ fn check_request(request: &v1::ReserveRecipientsRequest) -> Result<(), Status> {
             "invalid smart host account name: expected 1 to 64 letters and digits"
         }));
     }
+    if request.tenant.len() > TENANT_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "invalid tenant name: expected at most {TENANT_BYTES_MAX} bytes"
+        )));
+    }
     let is_valid = |schedule: &v1::WarmUpSchedule| {
         (1..=WARM_UP_STEPS_MAX).contains(&schedule.allowances.len())
             && !schedule.allowances.contains(&0)
@@ -153,7 +160,7 @@ fn plan_warm_up_reservation(
     let key = format!("{prefix}{}.{address}", request.account);
     let before: v1::WarmUpProgress = read_counter(all, &key);
     let (granted, after) = warm_up::reserve(before.clone(), request, now_ms);
-    let status = warm_up::status(after.clone(), now_ms);
+    let status = warm_up::status(after.clone(), request, now_ms);
     let response = v1::ReserveRecipientsResponse {
         not_leader: None,
         granted,
@@ -179,7 +186,7 @@ fn plan_warm_up_reservation(
 pub(super) fn list_warm_ups(all: &Configuration, now_ms: u64) -> Vec<v1::WarmUpStatus> {
     read_counters(all, &warm_up_key_prefix())
         .filter(|(_, one)| !warm_up::has_expired(one, now_ms))
-        .map(|(_, one)| warm_up::status(one, now_ms))
+        .map(|(_, one)| warm_up::status(one, &Default::default(), now_ms))
         .collect()
 }
 
@@ -257,7 +264,7 @@ mod tests {
                 allowances: vec![100],
                 max_deferral_percent: 10,
             }),
-            results: None,
+            ..Default::default()
         }
     }
 

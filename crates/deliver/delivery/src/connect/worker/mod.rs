@@ -563,7 +563,7 @@ impl ConnectionWorker {
                         && batch.len() == work.handout.recipients.len()
                         && work.doubted_rejection.is_none()
                     {
-                        self.take_next_item_early(connection).await;
+                        self.take_next_item_early(connection, work.tenant()).await;
                     }
                     match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {
                         Ok(()) => {

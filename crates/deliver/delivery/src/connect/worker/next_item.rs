@@ -65,8 +65,8 @@ impl NextItem {
 
 impl ConnectionWorker {
     /// Takes the next item if no other connection is free for it, and prepares it as far as is
-    /// possible without waiting. Call this just before the current final dot.
-    pub(super) async fn take_next_item_early(&mut self, connection: &Connection) {
+    /// possible without waiting. Call this just before the final dot of `tenant`'s message.
+    pub(super) async fn take_next_item_early(&mut self, connection: &Connection, tenant: &str) {
         let hop = &connection.hop;
         // A daily quota or a warm-up allowance may admit only some recipients, which is known only
         // when it is charged.
@@ -74,7 +74,7 @@ impl ConnectionWorker {
             && connection.accepts_promptly
             && connection.can_send_ahead()
             && hop.quota.is_none()
-            && (self.warm_up_allowance()).is_none_or(|one| one.share().is_complete())
+            && (self.warm_up_allowance(tenant)).is_none_or(|one| one.share().is_complete())
             && self.next_hop.has_backlog_for_busy_connections()
             && (self.context.host_capabilities).may_send_ahead(hop.address, now())
             && (self.context.limits.rules().pacing)

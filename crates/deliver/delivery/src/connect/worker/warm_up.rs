@@ -69,9 +69,9 @@ fn is_deferred_or_blocked(one: &RecipientOutcome) -> bool {
 }
 
 impl ConnectionWorker {
-    /// Returns the allowance that limits this worker's mail, if any.
-    pub(super) fn warm_up_allowance(&self) -> Option<Arc<WarmUpAllowance>> {
-        self.context.limits.warm_ups.for_next_hop(&self.next_hop)
+    /// Returns the allowance that limits a tenant's mail on this worker, if any.
+    pub(super) fn warm_up_allowance(&self, tenant: &str) -> Option<Arc<WarmUpAllowance>> {
+        (self.context.limits.warm_ups).for_next_hop(&self.next_hop, tenant)
     }
 
     /// Charges the next transaction's recipients to the allowance, and defers those that exceed
@@ -86,7 +86,7 @@ impl ConnectionWorker {
         mut work: DeliveryItem,
         is_taken_early: bool,
     ) -> Option<(DeliveryItem, Option<WarmUpCharge>)> {
-        let allowance = self.warm_up_allowance();
+        let allowance = self.warm_up_allowance(work.tenant());
         let Some(allowance) = allowance.filter(|_| !work.is_exempt_from_warm_up()) else {
             return Some((work, None));
         };
@@ -94,7 +94,8 @@ impl ConnectionWorker {
         let recipients = if is_taken_early {
             RecipientBatch::default().with_recipients(wanted)
         } else {
-            Box::pin(allowance.charge(wanted, &self.context.queue)).await
+            let tenant_count = self.context.limits.rules().sending_tenant_count;
+            Box::pin(allowance.charge(wanted, tenant_count, &self.context.queue)).await
         };
         let granted = recipients.recipients();
         if granted < wanted {
@@ -131,7 +132,7 @@ impl ConnectionWorker {
     pub(super) fn record_refused_session_for_warm_up(&self, failure: &v1::RecipientResult) {
         if failure.code >= 400
             && self.next_hop.route.known_provider_name().is_some()
-            && let Some(allowance) = self.warm_up_allowance()
+            && let Some(allowance) = self.warm_up_allowance("")
         {
             allowance.share().record(v1::WarmUpResults {
                 delivered: 0,
