@@ -152,6 +152,7 @@ impl ProcessSettings {
         let hostname = self.name.for_queue(Some(&catalog));
         Arc::new(DsnSettings {
             pools: catalog.pool_assignments().clone(),
+            has_several_tenants: catalog.has_several_tenants(),
             reports: DsnSenderDomains::new(hostname, &catalog),
             log_addresses: self.log_addresses.unwrap_or(catalog.address_log_detail()),
             router: Some(Arc::new(CatalogRouter {

@@ -53,7 +53,6 @@ const NOT_DRAWN: &[(&str, &[&str])] = &[
         &[
             "*.drainSeconds",
             "DeliveryPool.egress.sources.warmUp.maxDeferralPercent",
-            "DeliveryPool.limits.connections",
             "DeliveryPool.poolLimits",
             "DeliveryPool.timeouts",
             "EventSink.batch",

@@ -482,6 +482,13 @@ impl Catalog {
         logins.map_or(&[], Vec::as_slice)
     }
 
+    /// Returns whether the declared domains belong to more than one tenant.
+    pub fn has_several_tenants(&self) -> bool {
+        let mut tenants = self.domains.values().map(|domain| &domain.tenant);
+        let first = tenants.next();
+        tenants.any(|tenant| Some(tenant) != first)
+    }
+
     /// Returns how many tenants have an outbound domain whose mail the nodes of `pool` can get.
     pub fn sending_tenant_count(&self, pool: &str) -> usize {
         let outbound = self.domains.values().filter(|it| it.outbound.is_some());

@@ -37,7 +37,10 @@ impl Housekeeping {
             .set(self.connections.open_count());
         metrics::gauge!("postroad_delivery_leased_items", labels.iter())
             .set(self.outcomes.leased().len() as f64);
-        let (open, limit) = (self.connections.open_count(), self.connections.limit());
+        let (open, limit) = (
+            self.connections.open_count(),
+            self.connections.usable_limit(),
+        );
         let load = self.next_hops.active.measure_load(open, limit, now);
         metrics::gauge!("postroad_delivery_load_ratio", labels.iter()).set(load.ratio);
         metrics::gauge!("postroad_delivery_sendable_items", labels.iter())

@@ -125,7 +125,11 @@ pub(crate) fn start_node_tasks(
         outcomes.clone(),
         notices.clone(),
     ));
-    let connections = Arc::new(ConnectionLimiter::new(configured.clone(), connect));
+    let connections = Arc::new(ConnectionLimiter::new(
+        configured.clone(),
+        limits.clone(),
+        connect,
+    ));
     let returned = Arc::new(FeedbackHandler::new(configured.clone(), queue.clone()));
     let suppressions = Arc::new(SuppressionChecker::new(queue.clone()));
     let sites = Arc::new(MxHostSetCache::default());

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use events::{Event, EventFilter, EventId};
 use rpc::CallError;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
+use turns::Turns;
 
 use crate::stored::ShardRecords;
 
@@ -72,7 +73,7 @@ pub(crate) struct EventFeed {
     pub filter: EventFilter,
     shard: ShardRecords,
     window: watch::Receiver<Option<EventCache>>,
-    backlog_reads: Semaphore,
+    backlog_reads: Turns,
     _reader: AbortOnDropHandle<()>,
 }
 
@@ -84,7 +85,7 @@ impl EventFeed {
             filter,
             shard,
             window,
-            backlog_reads: Semaphore::new(BACKLOG_READS_MAX),
+            backlog_reads: Turns::new(BACKLOG_READS_MAX, 0),
             _reader: AbortOnDropHandle::new(reader),
         }
     }
@@ -120,7 +121,8 @@ impl EventFeed {
         if let Some(page) = recent {
             return Ok(page);
         }
-        let _permit = self.backlog_reads.acquire().await;
+        let tenant = filter.tenant.as_deref().unwrap_or_default();
+        let _turn = self.backlog_reads.take(tenant).await;
         let history = self.shard.queue.history();
         let page = history
             .read_events(after, filter, limit, Duration::ZERO)

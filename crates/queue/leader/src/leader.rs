@@ -1011,14 +1011,17 @@ impl Leader {
                 items: (stream.credit_items as usize).min(GRANTS_PER_ENTRY_MAX),
                 bytes: u64::try_from(stream.credit_bytes).unwrap_or(0),
             };
+            // The credit that does not fit in this entry covers the spare items first.
+            let mut spare = stream.spare_credit(self.policy.reports.has_several_tenants);
+            spare.items = (spare.items + credit.items).saturating_sub(stream.credit_items as usize);
             let rows = &mut *cx.rows;
-            let picked = self
-                .scheduler
-                .pick_items_to_lease(time, session, credit, |item| {
-                    rows.messages()
-                        .get(&item.message)
-                        .map_or(0, |m| m.size.min(INLINE_BODY_BYTES_MAX))
-                });
+            let picked =
+                self.scheduler
+                    .pick_items_keeping_spare(time, session, credit, spare, |item| {
+                        rows.messages()
+                            .get(&item.message)
+                            .map_or(0, |m| m.size.min(INLINE_BODY_BYTES_MAX))
+                    });
             let mut items = Vec::with_capacity(picked.len());
             for item in picked {
                 let message = rows.messages().get(&item.message);
@@ -1093,12 +1096,11 @@ impl Leader {
                 let Some(stream) = streams.stream_for_session(self.shard, session) else {
                     continue;
                 };
-                let room = stream.credit_items > 0 && stream.credit_bytes > 0;
                 let left = DeliveryCapacity {
                     items: stream.credit_items as usize,
                     bytes: u64::try_from(stream.credit_bytes).unwrap_or(0),
                 };
-                if room
+                if left.exceeds(stream.spare_credit(self.policy.reports.has_several_tenants))
                     && self
                         .scheduler
                         .can_grant_on_append(session, &lane, time, left)

@@ -210,6 +210,8 @@ pub struct DsnSettings {
     pub log_addresses: message::AddressDetail,
     /// Which DeliveryPool sends which mail.
     pub pools: resource::PoolAssignments,
+    /// Whether delivery nodes must keep room for the mail of other tenants.
+    pub has_several_tenants: bool,
     /// Routes DSNs and notices. Without it, a DSN goes straight to its address and no notice is sent.
     pub router: Option<std::sync::Arc<dyn crate::OwnMailRouter>>,
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use message::Destination;
 use proto::v1;
 use proto::v1::lease_event::What;
-use queue::scheduler::MailSelection;
+use queue::scheduler::{DeliveryCapacity, MailSelection};
 use queue::{ItemId, LeaseSessionId};
 
 use crate::{LeaderOutput, LeaseStreamId};
@@ -30,6 +30,8 @@ pub struct LeaseStream {
     pub supported_version: u32,
     /// Remaining flow-control credit in body bytes. The last item sent may make it negative.
     pub credit_bytes: i64,
+    /// The most credit that the stream has had, which is what its node can hold.
+    peak_credit: DeliveryCapacity,
     /// The classes and tenants whose mail the node accepts.
     pub selection: MailSelection,
     /// The attached lease sessions, by shard.
@@ -42,6 +44,22 @@ pub struct LeaseStream {
     /// Items that the node last reported as waiting for a rate or connection limit, each with a
     /// description of that limit.
     pub limited: BTreeMap<ItemId, Arc<str>>,
+}
+
+impl LeaseStream {
+    /// Returns the part of the credit that is kept for tenants that hold little. A relay with one
+    /// tenant keeps none.
+    pub(crate) fn spare_credit(&self, has_several_tenants: bool) -> DeliveryCapacity {
+        let spare = DeliveryCapacity {
+            items: self.peak_credit.items / SPARE_ITEMS_DIVISOR,
+            bytes: self.peak_credit.bytes / SPARE_BYTES_DIVISOR,
+        };
+        if has_several_tenants {
+            spare
+        } else {
+            DeliveryCapacity::default()
+        }
+    }
 }
 
 /// All Lease streams open on this node.
@@ -63,6 +81,13 @@ const CREDIT_ITEMS_MAX: u64 = 20_000;
 /// entry cache.
 const CREDIT_BYTES_MAX: i64 = 256 << 20;
 
+/// A stream's item credit divided by this value is spare.
+const SPARE_ITEMS_DIVISOR: usize = 8;
+
+/// A stream's byte credit divided by this value is spare. It exceeds one large message for each of
+/// 16 shards, which is what a tenant can take by spreading its mail.
+const SPARE_BYTES_DIVISOR: u64 = 4;
+
 impl LeaseStreams {
     /// Registers a new stream.
     pub fn register_stream(&mut self, id: LeaseStreamId, hello: &v1::LeaseHello) {
@@ -74,6 +99,7 @@ impl LeaseStreams {
             credit_items: 0,
             supported_version: proto::version::state_machine(hello.state_machine),
             credit_bytes: 0,
+            peak_credit: DeliveryCapacity::default(),
             selection: MailSelection::default(),
             sessions: BTreeMap::new(),
             attachments: BTreeMap::new(),
@@ -170,6 +196,9 @@ impl LeaseStreams {
             .credit_bytes
             .saturating_add(bytes)
             .min(CREDIT_BYTES_MAX);
+        let peak = &mut stream.peak_credit;
+        peak.items = peak.items.max(stream.credit_items as usize);
+        peak.bytes = peak.bytes.max(stream.credit_bytes.try_into().unwrap_or(0));
         // The configuration decides which mail a node gets once it has named its pool. The classes
         // in its request are then meant only for older queue nodes.
         if stream.selection.pool.is_some() {

@@ -24,11 +24,11 @@
 //!
 //! **Starvation bound:** a lane is eligible if it has a ready item and an open window, its bytes
 //! are within [`BYTE_SHARE_DIVISOR`], its destination's bytes are within the remaining credit, and
-//! it is neither busy nor parked (paused by the consumer). A tenant with an eligible lane is served
-//! within as many picks as the consumer's round-robin ring has tenants. The lane is served within
-//! as many of those turns as the tenant has lanes in the ring. Within a lane the highest priority
-//! goes first, but every [`PICKS_PER_LOW_PRIORITY_TURN`]th pick takes the oldest item of the lowest
-//! priority.
+//! it is neither busy nor parked (paused by the consumer). While only spare credit is left, its
+//! tenant must also hold little. A tenant with an eligible lane is served within as many picks as
+//! the consumer's round-robin ring has tenants. The lane is served within as many of those turns as
+//! the tenant has lanes in the ring. Within a lane the highest priority goes first, but every
+//! [`PICKS_PER_LOW_PRIORITY_TURN`]th pick takes the oldest item of the lowest priority.
 //!
 //! **Lateness bound:** the rows of one minute are ordered by priority. If a full lane left rows on
 //! disk, a due row may sit behind a higher-priority row that is due later; both are read before
@@ -127,13 +127,20 @@ impl Default for ItemCacheLimits {
 }
 
 /// How many more items and bytes a connected delivery node can accept.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeliveryCapacity {
     /// Number of further items that the delivery node can accept.
     pub items: usize,
     /// Number of further message body bytes that the delivery node can accept. The last item may
     /// exceed this, so that a body larger than the node's whole capacity can still be sent.
     pub bytes: u64,
+}
+
+impl DeliveryCapacity {
+    /// Returns whether this has both more items and more bytes than `other`.
+    pub fn exceeds(self, other: DeliveryCapacity) -> bool {
+        self.items > other.items && self.bytes > other.bytes
+    }
 }
 
 /// An item whose lease grant is proposed but not yet applied.
@@ -244,7 +251,20 @@ impl Scheduler {
         &mut self,
         now: Timestamp,
         session: LeaseSessionId,
+        credit: DeliveryCapacity,
+        size: impl FnMut(ItemId) -> u64,
+    ) -> Vec<ItemId> {
+        self.pick_items_keeping_spare(now, session, credit, DeliveryCapacity::default(), size)
+    }
+
+    /// Like [`Scheduler::pick_items_to_lease`], but gives the last `spare` of the credit only to
+    /// tenants that hold little. One tenant's mail for many slow hosts then cannot fill the node.
+    pub fn pick_items_keeping_spare(
+        &mut self,
+        now: Timestamp,
+        session: LeaseSessionId,
         mut credit: DeliveryCapacity,
+        spare: DeliveryCapacity,
         mut size: impl FnMut(ItemId) -> u64,
     ) -> Vec<ItemId> {
         self.advance_clock(now);
@@ -255,7 +275,20 @@ impl Scheduler {
         for lane in consumer.take_unblocked_lanes(credit.bytes) {
             add_lane_to_round_robin(&self.lanes, consumer, &lane);
         }
+        let mut first_passed_over = None;
         while credit.items > 0 && credit.bytes > 0 {
+            if !credit.exceeds(spare)
+                && let Some((tenant, id)) = consumer.ring.peek()
+                && let Some(lane) = self.lanes.get(id).filter(|lane| lane.tenant == tenant)
+                && !consumer.may_use_spare_credit(&lane.key.tenant, credit)
+            {
+                if first_passed_over == Some(tenant) {
+                    break;
+                }
+                first_passed_over.get_or_insert(tenant);
+                consumer.ring.move_tenant_to_back(tenant);
+                continue;
+            }
             // Take the next lane in round-robin order. A blocked lane is dropped from the rotation
             // and its tenant keeps the turn. The event that unblocks the lane adds it again.
             let Some(id) = consumer.ring.pop() else {
@@ -285,6 +318,7 @@ impl Scheduler {
             credit.items -= 1;
             credit.bytes = credit.bytes.saturating_sub(size_bytes);
             found.push(head.item);
+            first_passed_over = None;
             let picked = PendingGrant {
                 session,
                 restore: Some((key, head)),

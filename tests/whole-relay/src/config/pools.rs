@@ -32,9 +32,13 @@ fn draw_pool(draft: &mut Draft, number: usize, name: &str, serves: Value) {
         spec["serves"] = serves;
     }
     if let Some(mut dice) = draft.part(&owner, "limits", 70) {
-        // Few connections make a backlog, whose messages share a connection.
-        spec["limits"] =
-            json!({"connectionsPerSite": 1, "messagesPerConnection": dice.pick(&[2, 100, 100])});
+        // Few connections make a backlog, whose messages share a connection, and for which
+        // tenants reach their shares of the node.
+        spec["limits"] = json!({
+            "connections": 4,
+            "connectionsPerSite": 1,
+            "messagesPerConnection": dice.pick(&[2, 100, 100]),
+        });
     }
     if let Some(mut dice) = draft.part(&owner, "sources", 45) {
         let source = |n: usize| {

@@ -8,7 +8,7 @@ use message::feedback::{is_feedback_address, return_path_field};
 use message::{Mailbox, ReversePath};
 use resource::Catalog;
 use rpc::QueueClient;
-use tokio::sync::Semaphore;
+use turns::Turns;
 
 use crate::attempt::DeliveryItem;
 use crate::content::body::{BodyReadError, BodyReader};
@@ -22,7 +22,7 @@ const MAX_CONCURRENT_REPORTS: usize = 4;
 /// Signs return paths and processes late bounces and complaints.
 pub(crate) struct FeedbackHandler {
     paths: ReturnPathService,
-    permits: Semaphore,
+    permits: Turns,
     configured: Arc<LiveConfig>,
     queue: QueueClient,
 }
@@ -40,7 +40,7 @@ impl FeedbackHandler {
     pub(crate) fn new(configured: Arc<LiveConfig>, queue: QueueClient) -> FeedbackHandler {
         FeedbackHandler {
             paths: ReturnPathService::default(),
-            permits: Semaphore::new(MAX_CONCURRENT_REPORTS),
+            permits: Turns::new(MAX_CONCURRENT_REPORTS, 0),
             configured,
             queue,
         }
@@ -76,7 +76,7 @@ impl FeedbackHandler {
         work: &DeliveryItem,
         recipient: &Mailbox,
     ) -> Result<FeedbackDisposition, FeedbackProcessingError> {
-        let _permit = self.permits.acquire().await;
+        let _permit = self.permits.take(work.tenant()).await;
         // The first chunk covers everything that is parsed of a bounce or complaint.
         let (content, _) = BodyReader::new(work, &MessageConversion::Whole)
             .next(&self.queue, work)

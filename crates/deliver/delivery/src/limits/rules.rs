@@ -32,6 +32,7 @@ pub(crate) struct LimitRules {
     tenants: Arc<HashMap<String, v1::SharedLimit>>,
     /// Tenants whose mail for one destination may take different routes.
     routed_by_sender: Arc<HashSet<Arc<str>>>,
+    pub(crate) has_several_tenants: bool,
     /// How many tenants can send mail through this node's pool.
     pub(crate) sending_tenant_count: u32,
     /// Manual pauses, with their end times on this node's clock.
@@ -115,6 +116,7 @@ impl LimitRules {
     pub(super) fn apply_catalog(&mut self, catalog: &Catalog) {
         self.pacing = catalog.rate_limit_settings().clone();
         let (pool, limits) = catalog.pool_name_and_limits();
+        self.has_several_tenants = catalog.has_several_tenants();
         self.sending_tenant_count = catalog.sending_tenant_count(pool) as u32;
         let field = format!("spec.poolLimits of the DeliveryPool {pool}");
         self.pool =

@@ -62,27 +62,29 @@ impl NextHopDispatcher {
         if let Some(next_hop) = own.filter(|_| self.sites.get_even_if_stale(domain).is_none()) {
             return self.enqueue_at_next_hop(work, &next_hop);
         }
+        let tenant = work.tenant().to_owned();
         match self.pending_lookups.lock().entry(domain.clone()) {
             Entry::Occupied(waiting) => return waiting.into_mut().push(work),
             Entry::Vacant(first) => first.insert(vec![work]),
         };
-        self.lifecycle
-            .tasks
-            .spawn(self.clone().resolve_and_enqueue_waiting(domain.clone()));
+        self.lifecycle.tasks.spawn(
+            self.clone()
+                .resolve_and_enqueue_waiting(domain.clone(), tenant),
+        );
     }
 
-    async fn resolve_and_enqueue_waiting(self: Arc<Self>, domain: String) {
-        let next_hop = self.resolve_next_hop(&domain).await;
+    async fn resolve_and_enqueue_waiting(self: Arc<Self>, domain: String, tenant: String) {
+        let next_hop = self.resolve_next_hop(&domain, &tenant).await;
         let waiting = self.pending_lookups.lock().remove(&domain);
         self.move_items_to_next_hop(waiting.unwrap_or_default(), &next_hop);
     }
 
-    /// Resolves a domain and returns its next-hop queue.
-    pub(crate) async fn resolve_next_hop(&self, domain: &str) -> Arc<NextHopQueue> {
+    /// Resolves a domain for a tenant's mail, and returns its next-hop queue.
+    pub(crate) async fn resolve_next_hop(&self, domain: &str, tenant: &str) -> Arc<NextHopQueue> {
         let found = self
             .lifecycle
             .draining
-            .run_until_cancelled(self.lookup.resolve_mx_and_tls_policy(domain))
+            .run_until_cancelled(self.lookup.resolve_mx_and_tls_policy(domain, tenant))
             .await;
         let Some(site) = found.flatten() else {
             // No MX hosts were found. Use the domain's own next-hop queue, which reports the lookup

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dns::{MxAnswer, MxHost, Resolver};
 use resource::MtaSts;
-use tokio::sync::Semaphore;
+use turns::Turns;
 
 use crate::limits::ClusterLimitState;
 use crate::live_config::LiveConfig;
@@ -16,6 +16,8 @@ use crate::route::tls_requirements;
 
 /// Maximum concurrent lookups. Each uses a socket.
 const MAX_CONCURRENT_LOOKUPS: usize = 500;
+/// Further lookups for tenants that have few, so that silent name servers delay no other tenant.
+const SPARE_LOOKUPS: usize = 64;
 
 /// Resolves domains to their MX hosts and TLS requirements.
 pub(crate) struct MxSiteResolver {
@@ -23,7 +25,7 @@ pub(crate) struct MxSiteResolver {
     resolver: Resolver,
     policies: Arc<MtaStsPolicyManager>,
     limits: Arc<ClusterLimitState>,
-    permits: Semaphore,
+    permits: Turns,
 }
 
 impl MxSiteResolver {
@@ -38,14 +40,19 @@ impl MxSiteResolver {
             resolver,
             policies,
             limits,
-            permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
+            permits: Turns::new(MAX_CONCURRENT_LOOKUPS, SPARE_LOOKUPS),
         }
     }
 
-    /// Returns a domain's MX hosts and TLS requirements, or `None` if DNS yields no host.
-    pub(crate) async fn resolve_mx_and_tls_policy(&self, domain: &str) -> Option<MxHostSet> {
+    /// Returns a domain's MX hosts and TLS requirements, or `None` if DNS yields no host. The lookups
+    /// count against the share of `tenant`.
+    pub(crate) async fn resolve_mx_and_tls_policy(
+        &self,
+        domain: &str,
+        tenant: &str,
+    ) -> Option<MxHostSet> {
         let settings = self.configured.settings();
-        let permit = self.permits.acquire().await;
+        let permit = self.permits.take(tenant).await;
         let (answer, is_secure) = resolve::lookup_mx(&self.resolver, domain, settings.dane).await;
         let hosts = match answer {
             MxAnswer::Hosts(hosts) => hosts,
@@ -67,7 +74,7 @@ impl MxSiteResolver {
         // lookups.
         drop(permit);
         let policy = match settings.mta_sts {
-            MtaSts::Enabled => self.policies.policy_for(domain).await,
+            MtaSts::Enabled => self.policies.policy_for(domain, tenant).await,
             MtaSts::Disabled => None,
         };
         let policy =

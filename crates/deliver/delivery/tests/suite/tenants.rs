@@ -1,4 +1,5 @@
-//! Tests that a tenant cannot escape isolation through its resources or its From field.
+//! Tests that a tenant cannot escape isolation through its resources or its From field, and cannot
+//! take all connections.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use proto::v1::Verdict::{Deferred, Delivered};
 use resource::{Catalog, ConfigDocumentStore};
 
 use crate::support::remote::{ServerAction, reply_with};
-use crate::support::{TestEnv, verdicts};
+use crate::support::{TestEnv, eventually, verdicts};
 
 const SAMPLE_MESSAGE: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
 
@@ -206,4 +207,36 @@ async fn loop_detection_blocks_own_cluster_but_not_others() {
             node.shut_down().await;
         }
     }
+}
+
+#[tokio::test]
+async fn silent_hosts_of_one_tenant_leave_a_connection_for_another() {
+    let mut env = TestEnv::new().await;
+    let domain = |tenant| {
+        let spec = format!("domain: {tenant}.example, outbound: {{}}");
+        resource_yaml("RelayDomain", tenant, "d", &spec)
+    };
+    env.load_manifests(&(domain("default") + &domain("bank")));
+    let mut silent = Vec::new();
+    for domain in ["a.test", "b.test"] {
+        silent.push(env.start_mx_host(domain, |_, _| ServerAction::Ignore).await);
+    }
+    env.start_mx_host("c.test", accept_all_commands).await;
+    let mut config = env.node_config();
+    config.settings.as_mut().unwrap().connections = 8;
+    let _node = env.start_node(config).await;
+    for domain in ["a.test", "b.test"].repeat(10) {
+        env.queue.append(domain, &["x"], SAMPLE_MESSAGE);
+    }
+    let open = || silent.iter().map(|it| it.connection_count()).sum::<usize>();
+    eventually("connected", || (open() >= 7).then_some(())).await;
+
+    let id = (env.queue).append_customized("c.test", &["y"], SAMPLE_MESSAGE, |handout| {
+        handout.message.as_mut().unwrap().tenant = "bank".into();
+    });
+    assert_eq!(
+        verdicts(&env.queue.wait_for_results(id, 0).await),
+        [Delivered]
+    );
+    assert_eq!(open(), 7);
 }

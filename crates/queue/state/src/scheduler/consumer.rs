@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use message::Destination;
 
+use super::DeliveryCapacity;
 use super::lane::{Lane, LaneId, first_lane_key};
 use super::pools::{PoolMembership, PoolRouting};
 use super::ring::LaneRoundRobin;
@@ -27,6 +28,10 @@ pub const FLOW_CONTROLLED_DESTINATIONS_MAX: usize = 100_000;
 /// thresholds for shared-memory packet switches", 1998). A lane's first item is sent whatever its
 /// size, unless its destination's lanes together hold more than the remainder.
 pub const BYTE_SHARE_DIVISOR: u64 = 4;
+
+/// A tenant draws on a consumer's spare credit only while it holds less than the remaining credit
+/// divided by this value. All shards draw on the same credit, and there are usually this many.
+const SPARE_CREDIT_SHARE_DIVISOR: u64 = 16;
 
 /// The mail that a delivery node accepts. The default is all mail.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -110,6 +115,8 @@ pub(super) struct DeliverySessionState {
     pub(super) parks: BTreeMap<LaneKey, LanePause>,
     /// The count and size of the items in `unsettled`, per lane (tenant, class and destination).
     loads: BTreeMap<LaneKey, LaneUnsettledTotals>,
+    /// The sums of `loads` for each tenant.
+    tenant_loads: BTreeMap<Arc<str>, LaneUnsettledTotals>,
     /// Total bytes in `loads`.
     size_bytes: u64,
     /// The lane and charged bytes of each unsettled item. Items leased by an earlier leader charge
@@ -177,6 +184,15 @@ impl DeliverySessionState {
             }
             room => room,
         }
+    }
+
+    /// Returns whether a tenant holds so little that it may draw on the spare credit, of which
+    /// `left` remains.
+    pub(super) fn may_use_spare_credit(&self, tenant: &str, left: DeliveryCapacity) -> bool {
+        self.tenant_loads.get(tenant).is_none_or(|load| {
+            u64::from(load.items) < left.items as u64 / SPARE_CREDIT_SHARE_DIVISOR
+                && load.size_bytes < left.bytes / SPARE_CREDIT_SHARE_DIVISOR
+        })
     }
 
     /// Returns whether this session holds more than `left` bytes across all lanes of a destination.
@@ -316,9 +332,13 @@ impl DeliverySessionState {
         let Entry::Vacant(entry) = self.unsettled.entry(item) else {
             return;
         };
-        let load = self.loads.entry(lane.clone()).or_default();
-        load.items = load.items.saturating_add(1);
-        load.size_bytes = load.size_bytes.saturating_add(size_bytes);
+        for load in [
+            self.loads.entry(lane.clone()).or_default(),
+            self.tenant_loads.entry(lane.tenant.clone()).or_default(),
+        ] {
+            load.items = load.items.saturating_add(1);
+            load.size_bytes = load.size_bytes.saturating_add(size_bytes);
+        }
         self.size_bytes = self.size_bytes.saturating_add(size_bytes);
         entry.insert((lane, size_bytes));
     }
@@ -328,6 +348,13 @@ impl DeliverySessionState {
     pub(super) fn remove_unsettled_item(&mut self, item: ItemId) -> Option<LaneKey> {
         let (lane, size_bytes) = self.unsettled.remove(&item)?;
         self.size_bytes = self.size_bytes.saturating_sub(size_bytes);
+        match self.tenant_loads.get_mut(&lane.tenant) {
+            Some(load) if load.items > 1 => {
+                load.items -= 1;
+                load.size_bytes = load.size_bytes.saturating_sub(size_bytes);
+            }
+            _ => _ = self.tenant_loads.remove(&lane.tenant),
+        }
         let Entry::Occupied(mut entry) = self.loads.entry(lane) else {
             return None;
         };

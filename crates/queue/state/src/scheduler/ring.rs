@@ -81,7 +81,13 @@ impl LaneRoundRobin {
         Some(lane)
     }
 
-    /// Moves a tenant that just got an item to the back.
+    /// Returns the tenant and the lane that [`LaneRoundRobin::pop`] would take.
+    pub(super) fn peek(&self) -> Option<(TenantId, LaneId)> {
+        let tenant = self.first_tenant?;
+        Some((tenant, self.first_lane[tenant as usize]?))
+    }
+
+    /// Moves a tenant that just had its turn to the back.
     pub(super) fn move_tenant_to_back(&mut self, tenant: TenantId) {
         if self.first_tenant == Some(tenant) {
             self.first_tenant = Some(self.tenants.links[tenant as usize].1);

@@ -16,6 +16,7 @@ use crate::clock::now;
 use crate::connect::connection::{Connection, SmtpSessionEvent};
 use crate::connect::null_sender;
 use crate::intake::suspects::CrashSuspect;
+use crate::limits::connections::ConnectionRequest;
 use crate::route::next_hop::{NextHopQueue, SendPermit};
 use crate::route::resolve::{self, RouteKey, RouteResolution};
 use crate::route::{Hop, RouteError};
@@ -83,22 +84,23 @@ type UnfinishedItem = Option<(DeliveryItem, Vec<v1::RecipientResult>)>;
 /// Spawns a worker for each requested connection.
 pub(crate) async fn spawn_workers(
     context: Arc<WorkerContext>,
-    mut wanted: mpsc::UnboundedReceiver<Arc<NextHopQueue>>,
+    mut wanted: mpsc::UnboundedReceiver<ConnectionRequest>,
 ) {
-    while let Some(next_hop) = wanted.recv().await {
+    while let Some(request) = wanted.recv().await {
         context
             .lifecycle
-            .spawn(run_connection_worker(context.clone(), next_hop));
+            .spawn(run_connection_worker(context.clone(), request));
     }
 }
 
-/// Runs a connection worker until `next_hop` no longer needs it. The caller must already have
-/// counted it as a connecting worker of `next_hop`.
-async fn run_connection_worker(context: Arc<WorkerContext>, next_hop: Arc<NextHopQueue>) {
+/// Runs a connection worker until its next hop no longer needs it. The caller must already have
+/// counted it as a connecting worker of that next hop.
+async fn run_connection_worker(context: Arc<WorkerContext>, request: ConnectionRequest) {
     let mut worker = ConnectionWorker {
         settings: context.live_config.settings(),
         context,
-        next_hop,
+        next_hop: request.next_hop,
+        tenant: request.tenant,
         is_registered: true,
         dialing: true,
         reconnect_item: None,
@@ -122,7 +124,7 @@ async fn run_connection_worker(context: Arc<WorkerContext>, next_hop: Arc<NextHo
     }
     worker.deregister_from_next_hop();
     worker.wait_after_close().await;
-    worker.context.connections.record_closed();
+    worker.context.connections.record_closed(&worker.tenant);
     if worker.next_hop.record_socket_closed(now()) {
         worker
             .context
@@ -134,6 +136,8 @@ async fn run_connection_worker(context: Arc<WorkerContext>, next_hop: Arc<NextHo
 struct ConnectionWorker {
     context: Arc<WorkerContext>,
     next_hop: Arc<NextHopQueue>,
+    /// The tenant for whose mail the connection was opened.
+    tenant: String,
     settings: DeliverySettings,
     /// Whether this worker is still included in the next hop's connection count.
     is_registered: bool,
@@ -178,7 +182,8 @@ impl ConnectionWorker {
         let route = match found {
             Ok(RouteResolution::Route(route)) => route,
             Ok(RouteResolution::Site(domain)) => {
-                let site = Box::pin(self.context.dispatcher.resolve_next_hop(&domain)).await;
+                let lookup = (self.context.dispatcher).resolve_next_hop(&domain, &self.tenant);
+                let site = Box::pin(lookup).await;
                 return self
                     .context
                     .dispatcher

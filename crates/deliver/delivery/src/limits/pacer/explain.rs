@@ -270,7 +270,7 @@ async fn route_for_request(node: &DelayExplanationContext, request: &v1::WhyRequ
     }
     let site = match tokio::time::timeout(
         MX_LOOKUP_TIMEOUT,
-        node.lookup.resolve_mx_and_tls_policy(domain),
+        node.lookup.resolve_mx_and_tls_policy(domain, ""),
     )
     .await
     {

@@ -86,6 +86,13 @@ impl NextHopQueue {
         pause.or_else(|| state.backoff_constraint(now))
     }
 
+    /// Returns the tenants of the waiting items.
+    pub(crate) fn waiting_tenants(&self) -> Vec<String> {
+        let state = self.state();
+        let backlogs = state.queue.tenant_backlogs();
+        backlogs.map(|(tenant, ..)| tenant.to_owned()).collect()
+    }
+
     /// Returns each combination of destination, tenant and class among the waiting items.
     pub(crate) fn waiting_mail(&self) -> Vec<[String; 3]> {
         let state = self.state();

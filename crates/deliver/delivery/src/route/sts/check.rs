@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use rpc::QueueClient;
 use tls_policy::cache::{DuePolicyFetch, FetchedPolicy};
 use tls_policy::sts::{Mode, Policy, Record, policy_host, txt_record_name};
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use turns::Turns;
 
 use super::stored;
 use super::table::{DomainPolicyEntry, PolicyTable};
@@ -24,6 +24,8 @@ use crate::connect::tls::TrustStore;
 /// uses a socket.
 const MAX_CONCURRENT_LOOKUPS: usize = 256;
 const MAX_CONCURRENT_FETCHES: usize = 128;
+/// Further lookups, and as many fetches, for tenants that have few.
+const SPARE_REQUESTS: usize = 32;
 /// Timeout for the TXT lookup. Some name servers ignore queries for unknown names.
 const TXT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a lookup times out, mail waits only [`SHORT_TXT_TIMEOUT`] for further lookups during this
@@ -47,8 +49,8 @@ pub(crate) struct MtaStsPolicyManager {
     /// Cancels running checks.
     abort: CancellationToken,
     table: Mutex<PolicyTable>,
-    lookups: Semaphore,
-    fetches: Semaphore,
+    lookups: Turns,
+    fetches: Turns,
 }
 
 impl MtaStsPolicyManager {
@@ -68,22 +70,26 @@ impl MtaStsPolicyManager {
             port,
             abort,
             table: Mutex::default(),
-            lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
-            fetches: Semaphore::new(MAX_CONCURRENT_FETCHES),
+            lookups: Turns::new(MAX_CONCURRENT_LOOKUPS, SPARE_REQUESTS),
+            fetches: Turns::new(MAX_CONCURRENT_FETCHES, SPARE_REQUESTS),
         })
     }
 
-    /// Checks and returns a domain's current policy. Cancel safe: the check continues in the
-    /// background.
-    pub(crate) async fn policy_for(self: &Arc<Self>, domain: &str) -> Option<Arc<Policy>> {
+    /// Checks and returns a domain's current policy, for a tenant's mail. Cancel safe: the check
+    /// continues in the background.
+    pub(crate) async fn policy_for(
+        self: &Arc<Self>,
+        domain: &str,
+        tenant: &str,
+    ) -> Option<Arc<Policy>> {
         let (ready, is_new) = self.with_entry(domain, |entry, _| {
             let is_new = entry.checking.is_none();
             (entry.checking.get_or_insert_default().clone(), is_new)
         });
         if is_new {
-            let check = self
-                .clone()
-                .run_policy_check(domain.to_owned(), ready.clone());
+            let check =
+                self.clone()
+                    .run_policy_check(domain.to_owned(), tenant.to_owned(), ready.clone());
             // A cancelled check must not release mail, because the policy is still unknown.
             tokio::spawn(self.abort.clone().run_until_cancelled_owned(check));
         }
@@ -122,11 +128,17 @@ impl MtaStsPolicyManager {
     }
 
     /// Runs a policy check. Cancels `ready` as soon as mail no longer needs to wait.
-    async fn run_policy_check(self: Arc<Self>, domain: String, ready: CancellationToken) {
-        if let Some(due) = self.find_due_fetch(&domain, &ready).await {
+    async fn run_policy_check(
+        self: Arc<Self>,
+        domain: String,
+        tenant: String,
+        ready: CancellationToken,
+    ) {
+        if let Some(due) = self.find_due_fetch(&domain, &tenant, &ready).await {
             if !due.is_new_or_changed {
                 ready.cancel();
             }
+            let _permit = self.fetches.take(&tenant).await;
             self.fetch_and_cache_policy(&domain, due.id).await;
         }
         let unwritten = self.with_entry(&domain, |entry, now_ms| {
@@ -152,6 +164,7 @@ impl MtaStsPolicyManager {
     async fn find_due_fetch(
         &self,
         domain: &str,
+        tenant: &str,
         ready: &CancellationToken,
     ) -> Option<DuePolicyFetch> {
         let (reads, timed_out_recently) = self.with_entry(domain, |entry, now_ms| {
@@ -160,7 +173,7 @@ impl MtaStsPolicyManager {
                 now_ms < entry.short_timeout_until_ms,
             )
         });
-        let _permit = self.lookups.acquire().await;
+        let _permit = self.lookups.take(tenant).await;
         let read = async {
             if reads {
                 self.read_stored_policy(domain).await;
@@ -235,7 +248,6 @@ impl MtaStsPolicyManager {
     }
 
     async fn fetch_and_cache_policy(&self, domain: &str, id: String) {
-        let _permit = self.fetches.acquire().await;
         let tls = self.trust.clients_for_delivery_pool();
         let found = fetch_policy(domain, &self.resolver, &self.proxies, &tls, self.port).await;
         let result = match &found {

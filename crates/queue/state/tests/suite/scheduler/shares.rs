@@ -1,5 +1,5 @@
-//! Tests the limit on how much of a delivery node's flow-control credit (in bytes) all tenants
-//! together may use for one destination.
+//! Tests the limits on how much of a delivery node's flow-control credit one destination and one
+//! tenant may use.
 
 use std::collections::BTreeSet;
 
@@ -72,4 +72,38 @@ fn tenants_share_a_slow_hosts_byte_credit_round_robin() {
         leader.commit_oldest_grant();
     }
     assert_eq!(served.len(), TENANT_COUNT);
+}
+
+#[test]
+fn a_tenant_with_many_stalled_hosts_leaves_the_spare_credit_to_others() {
+    let capacity = |items, for_items: u64| DeliveryCapacity {
+        items,
+        bytes: for_items * CREDIT_BYTES_PER_ITEM,
+    };
+    // Either the items or the bytes run out.
+    for (all, spare) in [
+        (capacity(100, 9_000), capacity(40, 0)),
+        (capacity(9_000, 100), capacity(0, 40)),
+    ] {
+        let mut leader = TestLeader::new(ItemCacheLimits::default());
+        let session = leader.open_session("node", &[]);
+        leader.load_scheduler();
+        let pick = |leader: &mut TestLeader, held: usize| {
+            let left = DeliveryCapacity {
+                items: all.items - held,
+                bytes: all.bytes - held as u64 * CREDIT_BYTES_PER_ITEM,
+            };
+            let (now, size) = (leader.now(), |_| CREDIT_BYTES_PER_ITEM);
+            (leader.scheduler).pick_items_keeping_spare(now, session, left, spare, size)
+        };
+        for n in 0..200 {
+            leader.append_to_lane(&lane_key("noisy", &format!("silent{n}.example")));
+        }
+        assert_eq!(pick(&mut leader, 0).len(), 60);
+        assert_eq!(pick(&mut leader, 60), []);
+        let quiet = [(); 2].map(|()| leader.append_to_lane(&lane_key("quiet", "a.example")));
+        assert_eq!(pick(&mut leader, 60), quiet);
+        // The tenant that was passed over goes on when credit returns.
+        assert_eq!(pick(&mut leader, 55).len(), 5);
+    }
 }
