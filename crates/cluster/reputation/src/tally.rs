@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
+use std::sync::Arc;
 
 use events::{Event, EventDetail, EventId, EventKind, Reason};
 use resource::Catalog;
@@ -18,7 +19,7 @@ pub const COUNTED_KINDS: [EventKind; 5] = [
     EventKind::Complained,
 ];
 /// Maximum bounced or complaining addresses that are remembered, about 5 MB. When there are more,
-/// all are forgotten and each can count once more.
+/// those of the tenant with the most are forgotten, and each can count once more.
 const REMEMBERED_ADDRESSES_MAX: usize = 100_000;
 
 /// Adds events to senders' counts. For each sender, a recipient address counts as at most one
@@ -26,9 +27,10 @@ const REMEMBERED_ADDRESSES_MAX: usize = 100_000;
 /// messages.
 #[derive(Default)]
 pub struct Tally {
-    /// The ID and time of the last bounce or complaint that counted, by a hash of its sender and
-    /// recipient. The hash function has a random key, so nobody can choose colliding addresses.
-    counted: HashMap<u64, (EventId, u64)>,
+    /// The ID and time of the last bounce or complaint that counted, by tenant and then by a hash
+    /// of its sender and recipient. The hash function has a random key, so nobody can choose
+    /// colliding addresses.
+    counted: HashMap<Arc<str>, HashMap<u64, (EventId, u64)>>,
 }
 
 impl Tally {
@@ -67,20 +69,22 @@ impl Tally {
     }
 
     fn is_repeat(&mut self, sender: (&Sender, u64), event: &Event) -> bool {
-        if self.counted.len() >= REMEMBERED_ADDRESSES_MAX {
-            self.counted.clear();
+        if self.counted.values().map(HashMap::len).sum::<usize>() >= REMEMBERED_ADDRESSES_MAX
+            && let Some(largest) = self.counted.values_mut().max_by_key(|it| it.len())
+        {
+            *largest = HashMap::new();
         }
+        let counted = self.counted.entry(event.tenant.clone()).or_default();
         let is_complaint = event.kind == EventKind::Complained;
         let key = (sender, is_complaint, event.recipient.to_lowercase());
-        let key = self.counted.hasher().hash_one(key);
+        let key = counted.hasher().hash_one(key);
         // The same event is not a repeat: the monitor reads it again after it has discarded
         // counts that it could not store.
-        let is_repeat = self
-            .counted
+        let is_repeat = counted
             .get(&key)
             .is_some_and(|&(id, time_ms)| id != event.id && event.time_ms < time_ms + WINDOW_MS);
         if !is_repeat {
-            self.counted.insert(key, (event.id, event.time_ms));
+            counted.insert(key, (event.id, event.time_ms));
         }
         is_repeat
     }
@@ -254,6 +258,22 @@ mod tests {
         };
         let lines = count(0, "account web@shop of blog", vec![other]);
         assert!(!lines.is_empty() && lines.iter().all(|line| line.starts_with("blog ")));
+    }
+
+    #[test]
+    fn another_tenants_bounces_do_not_make_an_address_count_twice() {
+        let sender = Sender {
+            tenant: "shop".into(),
+            kind: SenderKind::Account,
+            name: "web@shop".into(),
+        };
+        let (mut tally, mut own) = (Tally::default(), bounce("a@a.example"));
+        assert!(!tally.is_repeat((&sender, 0), &own));
+        let of_blog = (1..REMEMBERED_ADDRESSES_MAX as u64).map(|key| (key, Default::default()));
+        tally.counted.insert("blog".into(), of_blog.collect());
+        own.id.index += 1;
+        assert!(tally.is_repeat((&sender, 0), &own));
+        assert!(tally.counted["blog"].is_empty());
     }
 
     #[test]
