@@ -1,7 +1,7 @@
 //! Reads a shard's events for all its webhooks. One shared reader tails the history; only lagging
 //! webhooks issue their own reads.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ const EVENTS_PER_READ_MAX: usize = 1_000;
 /// Number of recent events cached in memory: two reads' worth, so that a webhook can send one page
 /// of events while the next is read.
 const CACHED_EVENTS_MAX: usize = 2 * EVENTS_PER_READ_MAX;
+/// Bytes of tags and metadata in the cache: likewise two reads' worth, as a queue node limits them.
+const CACHED_LABEL_BYTES_MAX: usize = 4 << 20;
 /// Delay after a read that reached the end of the event history. Without it, every message would
 /// cost a call to the queue.
 const HISTORY_READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,7 +45,16 @@ impl EventCache {
     fn extend(&mut self, events: Vec<Event>, next: EventId) {
         self.events.extend(events.into_iter().map(Arc::new));
         self.end = self.end.max(next);
-        let excess = self.events.len().saturating_sub(CACHED_EVENTS_MAX);
+        let (mut counted, mut label_bytes) = (HashSet::new(), 0);
+        let newest = self.events.iter().rev().take(CACHED_EVENTS_MAX);
+        let kept = newest.take_while(|event| {
+            // The events of a message share their labels.
+            let labels = event.labels.as_ref();
+            let labels = labels.filter(|it| counted.insert(Arc::as_ptr(it)));
+            label_bytes += labels.map_or(0, |it| it.bytes());
+            label_bytes <= CACHED_LABEL_BYTES_MAX
+        });
+        let excess = self.events.len() - kept.count();
         if let Some(last) = self.events.drain(..excess).next_back() {
             self.start = last.id;
         }
@@ -235,6 +246,24 @@ mod tests {
         assert_eq!(read(9), None);
         assert_eq!(read(10), Some((3, 13)));
         assert_eq!(read(last - 1), Some((1, last + 5)));
+    }
+
+    #[test]
+    fn event_cache_holds_a_limited_amount_of_distinct_labels() {
+        let mut window = EventCache {
+            start: EventId::default(),
+            end: EventId::default(),
+            events: VecDeque::new(),
+        };
+        let subject = "s".repeat(CACHED_LABEL_BYTES_MAX / 4);
+        for _ in 0..6 {
+            let event = Event {
+                labels: Some(events::EventLabels::new([], [], &subject).into()),
+                ..Event::default()
+            };
+            window.extend(vec![event; 10], EventId::default());
+        }
+        assert_eq!(window.events.len(), 4 * 10);
     }
 
     #[test]
