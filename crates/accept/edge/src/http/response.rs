@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test]
     async fn memory_stays_reserved_until_the_last_frame_is_dropped() {
-        let (budget, bytes) = (MemoryBudget::new(2 << 20), 3 * FRAME_BYTES_MAX);
+        let (budget, bytes) = (MemoryBudget::new(2 << 20), 5 * FRAME_BYTES_MAX);
         let reserve = || {
             let mut memory = budget.empty_reservation(&Owner::default(), MemoryUse::Response);
             memory.try_grow(bytes).then_some(memory)
@@ -114,7 +114,7 @@ mod tests {
         while let Some(frame) = body.frame().await {
             frames.push(frame);
         }
-        assert_eq!((frames.len(), body.size_hint().exact()), (3, Some(0)));
+        assert_eq!((frames.len(), body.size_hint().exact()), (5, Some(0)));
         drop(body);
         assert!(reserve().is_none());
         drop(frames);
