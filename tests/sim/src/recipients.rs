@@ -39,6 +39,8 @@ struct DsnCounts {
 #[derive(Clone)]
 struct ParsedDsn {
     original_id: Ulid,
+    /// The tenant that the DSN belongs to.
+    tenant: String,
     actions: Vec<(String, String)>,
 }
 
@@ -148,9 +150,9 @@ impl RecipientTracker {
             _ => return,
         };
         for report in reports {
-            let from = report.offset as usize;
+            let (from, tenant) = (report.offset as usize, &*report.facts.tenant);
             let text = data.get(from..from + report.facts.size as usize);
-            let parsed = text.and_then(|text| parse_dsn(&String::from_utf8_lossy(text)));
+            let parsed = text.and_then(|text| parse_dsn(&String::from_utf8_lossy(text), tenant));
             if let Some(parsed) = parsed {
                 self.composed.insert(report.facts.message, parsed);
             }
@@ -163,6 +165,10 @@ impl RecipientTracker {
             return Ok(());
         };
         for (address, action) in parsed.actions {
+            let tenant = &parsed.tenant;
+            if admission_for_address(&address).is_some_and(|it| *it.tenant != **tenant) {
+                return Err(format!("{id} of {tenant} names another tenant's {address}"));
+            }
             let counts = self
                 .dsn_counts
                 .entry((parsed.original_id, address.clone()))
@@ -257,7 +263,7 @@ pub fn recipient_id(item: ItemId, number: u32) -> RecipientId {
 }
 
 /// Parses the machine-readable part of a DSN (RFC 3464).
-fn parse_dsn(text: &str) -> Option<ParsedDsn> {
+fn parse_dsn(text: &str, tenant: &str) -> Option<ParsedDsn> {
     let value =
         |line: &str, field: &str| line.strip_prefix(field).map(|rest| rest.trim().to_owned());
     let mut parsed: Option<ParsedDsn> = None;
@@ -267,6 +273,7 @@ fn parse_dsn(text: &str) -> Option<ParsedDsn> {
             let original_id = Ulid::from_string(&id).ok()?;
             parsed = Some(ParsedDsn {
                 original_id,
+                tenant: tenant.to_owned(),
                 actions: Vec::new(),
             });
         } else if let Some(of) = value(line, "Final-Recipient: rfc822;") {

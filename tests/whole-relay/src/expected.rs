@@ -12,10 +12,6 @@ const EXPECTED: &[(&str, &str)] = &[
         "OrdinaryRefused/late-bounce-after-restore",
         "inbound mail makes a new SRS key before `restore --suppressions` has restored the old one",
     ),
-    (
-        "TenantLeak/shared-bounce",
-        "one bounce covers all failed recipients of a message, also those of different tenants",
-    ),
 ];
 
 impl Finding {

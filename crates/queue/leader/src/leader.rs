@@ -155,6 +155,10 @@ const DSN_RECIPIENTS_MAX: usize = 250;
 
 const _: () = assert!(queue::RECIPIENTS_PER_ITEM_MAX <= DSN_RECIPIENTS_MAX);
 
+/// Maximum tenants whose DSNs about one message are composed at once, which bounds the time that
+/// other mail waits. The next scan of the timers covers more.
+const DSN_TENANTS_PER_ROUND_MAX: usize = 32;
+
 /// Maximum queue items per admin action request, which keeps the log entry's command far below 256
 /// KiB.
 pub const ADMIN_ACTION_ITEMS_MAX: usize = 1_000;
@@ -2370,7 +2374,8 @@ impl Leader {
         }
     }
 
-    /// Composes a DSN and its body. Returns `None` if there are no recipients.
+    /// Composes a DSN and its body. Returns `None` if there are no recipients. They must all belong
+    /// to one tenant, which can read the DSN in the queue.
     fn compose_dsn(
         &mut self,
         (original_id, message): (Ulid, &Message),
@@ -2380,8 +2385,7 @@ impl Leader {
         header: &Bytes,
         now: Instant,
     ) -> Option<(QueuedDsn, Bytes)> {
-        // The tenant determines the DSN's route and signing key. A tenant that let the sender relay
-        // is preferred over one that only receives.
+        // A recipient to which the sender could relay decides the class and the signing domain.
         let relayed = recipients
             .iter()
             .find(|told| told.was_relay_authorized(message));
@@ -2464,8 +2468,8 @@ impl Leader {
     }
 }
 
-/// Composes batched DSNs: one for all of a message's recipients that ended since the last DSN, and
-/// one delay notification for all delayed ones.
+/// Composes batched DSNs for each tenant of a message: one for all its recipients that ended since
+/// the last DSN, and one delay notification for all delayed ones.
 ///
 /// The state machine tracks the recipients and due time (`queue::PendingDsn`). The proposed entry
 /// queues the DSN and marks the recipients as reported.
@@ -2508,32 +2512,35 @@ impl Leader {
             self.timers_in_progress.remove(&dsn_timer_id(id));
             return;
         };
-        let batch = if delayed {
+        let batches = if delayed {
             self.collect_delayed_recipients(id, &message, cx)
         } else {
             collect_unreported_recipients(id, &message, cx.rows)
         };
-        if batch.items.is_empty() {
+        let mut batches = (batches.into_values())
+            .take(DSN_TENANTS_PER_ROUND_MAX)
+            .peekable();
+        if batches.peek().is_none() {
             self.timers_in_progress.remove(&dsn_timer_id(id));
-            return;
         }
-        let mail = match self.admit_dsn(id, &message, cx.rows, cx.now) {
-            Some(to) => self.compose_batch_dsns((id, &message), &to, &batch, header, cx.now),
-            None => OwnMail::default(),
-        };
-        let (reports, data) = (mail.messages, mail.data.freeze());
-        let command = Command::Report(MessageDsnCommand {
-            message: id,
-            delayed,
-            items: batch.items,
-            reports,
-        });
-        self.propose(
-            command,
-            data,
-            PendingProposalWork::Timer(dsn_timer_id(id)),
-            cx,
-        );
+        // No two batches share an item, so each entry is valid whatever becomes of the others.
+        while let Some(batch) = batches.next() {
+            let mail = match self.admit_dsn(id, &message, cx.rows, cx.now) {
+                Some(to) => self.compose_batch_dsns((id, &message), &to, &batch, header, cx.now),
+                None => OwnMail::default(),
+            };
+            let command = Command::Report(MessageDsnCommand {
+                message: id,
+                delayed,
+                items: batch.items,
+                reports: mail.messages,
+            });
+            let waiter = match batches.peek() {
+                Some(_) => PendingProposalWork::Internal,
+                None => PendingProposalWork::Timer(dsn_timer_id(id)),
+            };
+            self.propose(command, mail.data.freeze(), waiter, cx);
+        }
     }
 
     fn compose_batch_dsns(
@@ -2564,11 +2571,11 @@ impl Leader {
         id: Ulid,
         message: &Message,
         cx: &mut LeaderContext<'_, impl ShardRows>,
-    ) -> DsnBatch {
+    ) -> DsnBatchesByTenant {
         let time = self.due_cutoff_time(cx.now);
-        let mut batch = DsnBatch::default();
+        let mut batches = DsnBatchesByTenant::new();
         let Some(since) = self.availability.since(time) else {
-            return batch;
+            return batches;
         };
         for (item, row) in message_items(id, message, cx.rows) {
             let waits = matches!(row.state, ItemState::Waiting { .. });
@@ -2587,8 +2594,9 @@ impl Leader {
             }
             // A delay notification covers whole queue items. An item whose recipients do not fit
             // stays due for the next notification.
+            let batch = batches.entry(row.tenant(message).clone()).or_default();
             if batch.delayed.len() + late.len() > DSN_RECIPIENTS_MAX {
-                break;
+                continue;
             }
             batch.delayed.extend(late);
             let number = item.number;
@@ -2598,7 +2606,7 @@ impl Leader {
                 break;
             }
         }
-        batch
+        batches
     }
 }
 
@@ -3346,7 +3354,9 @@ impl DeliveryResultBatch {
     }
 }
 
-/// The queue items and recipients covered by the DSNs of one Raft log entry.
+type DsnBatchesByTenant = BTreeMap<Arc<str>, DsnBatch>;
+
+/// One tenant's queue items and recipients that the DSNs of one Raft log entry cover.
 #[derive(Default)]
 struct DsnBatch {
     items: Vec<DsnItemRecipients>,
@@ -3582,11 +3592,15 @@ fn collect_unreported_recipients(
     id: Ulid,
     message: &Message,
     rows: &mut impl ShardRows,
-) -> DsnBatch {
-    let mut batch = DsnBatch::default();
-    let mut left = DSN_RECIPIENTS_MAX;
+) -> DsnBatchesByTenant {
+    let mut batches = DsnBatchesByTenant::new();
     for (item, row) in message_items(id, message, rows) {
-        if row.unreported == 0 || left == 0 {
+        if row.unreported == 0 {
+            continue;
+        }
+        let batch = batches.entry(row.tenant(message).clone()).or_default();
+        let mut left = DSN_RECIPIENTS_MAX - batch.failed.len() - batch.relayed.len();
+        if left == 0 {
             continue;
         }
         let mut recipients = Vec::new();
@@ -3610,9 +3624,9 @@ fn collect_unreported_recipients(
         batch.items.push(DsnItemRecipients { number, recipients });
     }
     if planted(Bug::NamesOne) {
-        batch.failed.truncate(1);
+        batches.values_mut().for_each(|it| it.failed.truncate(1));
     }
-    batch
+    batches
 }
 
 fn message_items(

@@ -1,5 +1,6 @@
 //! Scenarios for which DSNs a sender gets, and when.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use message::{DsnNotifyFlags, MessageDsnParams, RecipientDsnParams, ReturnContent, Ulid};
@@ -32,31 +33,42 @@ fn with_notify_success(mut facts: MessageEnvelope) -> MessageEnvelope {
     with_dsn_ret_parameter(facts, ReturnContent::Header)
 }
 
-/// Checks that a DSN belongs to the tenant and class of its first recipient that has an
-/// authenticated principal, or else of its first recipient.
+/// Checks that each tenant gets its own bounce or delay notification, which names only its own
+/// recipients.
 pub fn a_report_belongs_to_the_owner_of_its_recipients() {
-    for (codes, expected) in [
-        ([250, 250, 550], "relaying"),
-        ([550, 550, 550], "relaying"),
-        ([250, 550, 250], "second"),
-        ([550, 550, 250], "first"),
+    const TENANTS: [&str; 4] = ["first", "second", "third", "second"];
+    for codes in [
+        [250, 250, 550, 250],
+        [550, 550, 550, 550],
+        [250, 550, 250, 550],
+        [450, 450, 250, 450],
     ] {
-        let mut facts = sample_envelope(3, 1);
-        for (number, name, principal) in [(1, "second", ""), (2, "relaying", "account")] {
-            facts.items[number].owner = Some(Arc::new(MailOwner {
-                tenant: name.into(),
-                class: name.into(),
-                principal: principal.into(),
+        let mut facts = sample_envelope(TENANTS.len(), 1);
+        for (item, tenant) in facts.items.iter_mut().zip(TENANTS).skip(1) {
+            item.owner = Some(Arc::new(MailOwner {
+                tenant: tenant.into(),
+                class: tenant.into(),
+                principal: if tenant == "third" { "account" } else { "" }.into(),
             }));
         }
         let mut shard = ShardFixture::with_leased_message(facts);
+        let mut expected: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (number, code) in codes.into_iter().enumerate() {
             shard.settle_item(number, &result_for_reply_code(code));
+            if code != 250 {
+                expected.entry(TENANTS[number]).or_default().push(number);
+            }
         }
-        shard.advance_seconds(2);
-        assert_eq!(shard.queued_dsns.len(), 1, "{codes:?}");
-        let report = &shard.queued_dsns[0].facts;
-        assert_eq!((&*report.tenant, &*report.class), (expected, "bounce"));
+        let is_delayed = codes.contains(&450);
+        shard.advance_seconds(2 + u64::from(is_delayed) * (DELAY_NOTIFICATION_AFTER_SECONDS + 8));
+        let mut found = Vec::new();
+        for dsn in &shard.queued_dsns {
+            assert_eq!(&*dsn.facts.class, "bounce");
+            let is_named = |number: &usize| dsn.text.contains(&format!("r0@d{number}.example"));
+            let named = Vec::from_iter((0..TENANTS.len()).filter(is_named));
+            found.push((&*dsn.facts.tenant, named));
+        }
+        assert_eq!(found, Vec::from_iter(expected), "{codes:?}");
     }
 }
 

@@ -279,7 +279,10 @@ impl Leader {
     ) -> OwnMail {
         let first = rows.recipients().get(&RecipientId { item, number: 0 });
         let result = result.or(first.as_ref().and_then(|it| it.result.as_ref()));
-        let failed = (item.message, &dsn.tenant, &*dsn.origin);
+        // The notice quotes the reply for this item, which only the item's tenant may read.
+        let row = rows.items().get(&item);
+        let tenant = row.as_ref().map_or(&dsn.tenant, |row| row.tenant(dsn));
+        let failed = (item.message, tenant, &*dsn.origin);
         let version = rows.shard_state().active_version();
         let mut mail = OwnMail::default();
         self.report_undelivered_dsn(failed, result, version, &mut mail, now);
@@ -298,7 +301,9 @@ impl Leader {
         let failures = facts.items.iter().map(|item| item.failure.as_ref());
         let failures: Option<Vec<_>> = failures.collect();
         if let Some(failure) = failures.and_then(|all| all.first().map(|it| it.to_result(0))) {
-            let failed = (facts.message, &facts.tenant, &*facts.origin);
+            let owner = facts.items[0].owner.as_ref();
+            let tenant = owner.map_or(&facts.tenant, |owner| &owner.tenant);
+            let failed = (facts.message, tenant, &*facts.origin);
             self.report_undelivered_dsn(failed, Some(&failure), version, mail, now);
         }
         mail.push((dsn, body));
