@@ -726,6 +726,31 @@ spec:
                   Pauses the operator. It then only updates status and renews the certificates that nodes need
                   to reach each other. All other changes wait, including `deletionPolicy`.
                 type: boolean
+              queueLimits:
+                description: >-
+                  Fixed limits on tenants' queued mail. The limits of other tenants shrink with
+                  the free space.
+                items:
+                  description: A fixed limit on one tenant's queued mail.
+                  properties:
+                    size:
+                      description: |-
+                        Disk space on each queue node for the tenant's outbound mail, and as much again for its
+                        inbound mail, as a Kubernetes quantity of at least 1Mi. Half of it may be scheduled or held.
+                      maxLength: 32
+                      type: string
+                    tenant:
+                      description: The tenant's namespace.
+                      maxLength: 63
+                      minLength: 1
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                  required:
+                  - size
+                  - tenant
+                  type: object
+                maxItems: 256
+                type: array
               reputation:
                 description: |-
                   Watches the bounce and complaint rates of each account and sender domain. `{}` turns it on

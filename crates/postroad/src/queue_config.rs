@@ -153,6 +153,7 @@ impl ProcessSettings {
         Arc::new(DsnSettings {
             pools: catalog.pool_assignments().clone(),
             has_several_tenants: catalog.has_several_tenants(),
+            queue_limits: catalog.cluster().queue_limits().collect(),
             reports: DsnSenderDomains::new(hostname, &catalog),
             log_addresses: self.log_addresses.unwrap_or(catalog.address_log_detail()),
             router: Some(Arc::new(CatalogRouter {

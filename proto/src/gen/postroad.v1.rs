@@ -1156,7 +1156,7 @@ pub struct AppendRequest {
     pub request: u64,
     #[prost(uint32, tag = "2")]
     pub shard: u32,
-    #[prost(oneof = "append_request::What", tags = "3, 4, 5")]
+    #[prost(oneof = "append_request::What", tags = "3, 4, 5, 6")]
     pub what: ::core::option::Option<append_request::What>,
 }
 /// Nested message and enum types in `AppendRequest`.
@@ -1169,6 +1169,9 @@ pub mod append_request {
         Chunk(super::AppendChunk),
         #[prost(message, tag = "5")]
         Abandon(super::AppendAbandon),
+        /// Older queue nodes answer `INVALID`.
+        #[prost(message, tag = "6")]
+        Reserve(super::AppendReserve),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1178,8 +1181,11 @@ pub struct AppendMessage {
     /// If `facts.chunks > 0`, holds only the head, if there is one.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
+    /// An `AppendReserve` covered this message, so it is not refused for a tenant's share.
+    #[prost(bool, tag = "3")]
+    pub is_reserved: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendChunk {
     #[prost(bytes = "bytes", tag = "1")]
     pub message: ::prost::bytes::Bytes,
@@ -1189,6 +1195,47 @@ pub struct AppendChunk {
     /// At most 1 MiB.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
+    /// The shares that the upload counts against. Their amounts are ignored.
+    #[prost(message, repeated, tag = "4")]
+    pub claims: ::prost::alloc::vec::Vec<SpaceClaim>,
+    /// As in `AppendMessage`.
+    #[prost(bool, tag = "5")]
+    pub is_reserved: bool,
+    /// The hash of the message's idempotency key, if it has one. While the key is in use, the message
+    /// cannot be queued, so the chunk is acknowledged without being stored.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub idempotency_key: ::prost::bytes::Bytes,
+}
+/// Sets aside disk space on the queue node that leads the shard, for all messages of one request.
+/// The answer is `RESERVED` or `FULL`. A further request with the same ID replaces the claims, and
+/// must not increase them. The reservation ends when it has no claims, or a minute after its last
+/// request.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendReserve {
+    /// A ULID.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub reservation: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub claims: ::prost::alloc::vec::Vec<SpaceClaim>,
+}
+/// An amount of mail in one share of a tenant.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SpaceClaim {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// A domain that receives the mail, which a refusal names in place of the tenant. Empty for
+    /// outbound mail.
+    #[prost(string, tag = "2")]
+    pub inbound_domain: ::prost::alloc::string::String,
+    /// The mail is scheduled or held.
+    #[prost(bool, tag = "3")]
+    pub is_dormant: bool,
+    #[prost(uint64, tag = "4")]
+    pub content_bytes: u64,
+    #[prost(uint32, tag = "5")]
+    pub messages: u32,
+    #[prost(uint32, tag = "6")]
+    pub recipients: u32,
 }
 /// Abandons a chunked upload and frees its space. No further chunks and no `AppendMessage` follow.
 /// The answer is `UPLOAD_GONE`. A message that was already appended is not affected.
@@ -1825,6 +1872,7 @@ pub enum AppendOutcome {
     NotLeader = 3,
     Unknown = 4,
     Busy = 5,
+    /// If `text` is set, it says whose share is full. Otherwise the disks are.
     Full = 6,
     Conflict = 7,
     Stale = 8,
@@ -1836,6 +1884,7 @@ pub enum AppendOutcome {
     Duplicate = 12,
     /// The idempotency key was used for a request with another digest. Nothing was queued.
     KeyConflict = 13,
+    Reserved = 14,
 }
 impl AppendOutcome {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1858,6 +1907,7 @@ impl AppendOutcome {
             Self::Invalid => "APPEND_OUTCOME_INVALID",
             Self::Duplicate => "APPEND_OUTCOME_DUPLICATE",
             Self::KeyConflict => "APPEND_OUTCOME_KEY_CONFLICT",
+            Self::Reserved => "APPEND_OUTCOME_RESERVED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1877,6 +1927,7 @@ impl AppendOutcome {
             "APPEND_OUTCOME_INVALID" => Some(Self::Invalid),
             "APPEND_OUTCOME_DUPLICATE" => Some(Self::Duplicate),
             "APPEND_OUTCOME_KEY_CONFLICT" => Some(Self::KeyConflict),
+            "APPEND_OUTCOME_RESERVED" => Some(Self::Reserved),
             _ => None,
         }
     }
@@ -2050,6 +2101,9 @@ pub struct SummaryRequest {
     /// First destination to return. Empty to start at the beginning.
     #[prost(string, tag = "3")]
     pub from: ::prost::alloc::string::String,
+    /// Asks for `shares` in place of the counts.
+    #[prost(bool, tag = "4")]
+    pub only_shares: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SummaryResponse {
@@ -2074,6 +2128,21 @@ pub struct SummaryResponse {
     /// Set in a tenant's summary. All counts then cover this page only, and `limit` does not apply.
     #[prost(bool, tag = "9")]
     pub partial: bool,
+    /// The shares in use on the disk of the node that answers, for all shards that it stores.
+    #[prost(message, repeated, tag = "10")]
+    pub shares: ::prost::alloc::vec::Vec<ShareUsage>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareUsage {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// `outbound`, `inbound`, or a part of these: `outbound_scheduled_or_held` or `inbound_held`.
+    #[prost(string, tag = "2")]
+    pub share: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub limit_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DestinationSummary {
@@ -3389,6 +3458,9 @@ pub struct PeerFrame {
     /// The groups that the sender leads. Sent on change and every second.
     #[prost(message, repeated, tag = "10")]
     pub leads: ::prost::alloc::vec::Vec<GroupLead>,
+    /// The sender's disk space for new mail, if it is known.
+    #[prost(uint64, optional, tag = "11")]
+    pub free_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupLead {

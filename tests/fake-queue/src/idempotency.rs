@@ -23,7 +23,7 @@ impl UsedKeys {
     ) -> Reaction<AppendAnswer> {
         let facts = match &what {
             What::Append(append) => append.facts.as_ref(),
-            What::Chunk(_) | What::Abandon(_) => None,
+            What::Chunk(_) | What::Abandon(_) | What::Reserve(_) => None,
         };
         let keyed = facts.and_then(|it| Some((it.message.clone(), it.idempotency.clone()?)));
         let Some((id, idempotency)) = keyed else {

@@ -331,6 +331,7 @@ pub fn sample_append_message(id: Ulid, recipient: &str, body: &Bytes) -> v1::App
             ..Default::default()
         }),
         body: body.clone(),
+        is_reserved: false,
     }
 }
 

@@ -76,6 +76,7 @@ impl RecipientTracker {
                 self.sent.insert(id, sent);
             }
             What::Abandon(_) => drop(self.chunks.remove(&id)),
+            What::Reserve(_) => {}
         }
     }
 

@@ -39,6 +39,7 @@ fn spec_with_small_disks(
     let dir = tempfile::tempdir().unwrap();
     let mut spec =
         ClusterSpec::with_default_nodes(&[("d0.test", sink.port), ("d1.test", sink.port)]);
+    spec.may_fill_disks = true;
     let disks = [1, 2, 3].map(|id: usize| {
         let (name, size) = (format!("queue-{id}"), mebibytes[id - 1]);
         let disk = SmallDisk::mount(dir.path(), &name, size).unwrap();

@@ -11,6 +11,7 @@ mod records;
 mod renewal;
 mod room;
 mod send_options;
+mod shares;
 mod tenants;
 mod unsubscribe;
 mod upgrade;

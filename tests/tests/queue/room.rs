@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use harness::deliver::lease_and_settle_all_items;
 use harness::queue::{
-    InProcessQueueCluster, QueueClusterOptions, append_message, sample_append_message, unix_time_ms,
+    InProcessQueueCluster, QueueClusterOptions, append_message, report_settings,
+    sample_append_message, unix_time_ms,
 };
 use harness::wait::hang_timeout;
 use proto::v1::append_request::What;
@@ -69,8 +70,13 @@ async fn overfilled_disk_does_not_block_settles() {
 
 async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
     let dir = tempfile::tempdir().unwrap();
+    let unlimited = queue_node::DsnSettings {
+        queue_limits: [("default".into(), u64::MAX)].into(),
+        ..(*report_settings()).clone()
+    };
     let options = QueueClusterOptions {
         replicas,
+        report_settings: tokio::sync::watch::channel(Some(unlimited.into())).1,
         disk_bytes: Some(48 << 20),
         segment_bytes: SEGMENT_BYTES,
         ..QueueClusterOptions::default()

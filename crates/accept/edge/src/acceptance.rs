@@ -41,6 +41,7 @@ mod null_sender;
 mod options;
 mod outcome;
 mod owner;
+mod reservation;
 mod rewrite;
 mod span;
 mod srs;
@@ -52,6 +53,7 @@ pub use local::{GiveUpError, LocalMessage, LocalSubmitter};
 use milters::TransactionMilters;
 pub(crate) use options::{IdempotencyKey, OptionSupport, RequestKeyState, SendOptions};
 pub(crate) use outcome::{MessageOutcome, MessageRefusal, RefusalKind, RefusedPart};
+pub(crate) use reservation::{SpaceNeed, SpaceReservation};
 pub use srs::StoredSrsKey;
 pub(crate) use upload::Submission;
 

@@ -23,7 +23,7 @@ use bytes::BytesMut;
 use message::trace::{ReceivedField, ReceivedProtocol};
 use message::{DsnNotifyFlags, Envelope, Reply, ReversePath, Ulid};
 use policy::{QueuedRecipient, QueuedRecipients};
-use proto::v1::MessageFacts;
+use proto::v1::{MessageFacts, SpaceClaim};
 use rpc::client::{AppendResult, QueueClient, message_id_for_key};
 use smtp::server::CommitRequest;
 use tokio::runtime::Handle;
@@ -72,6 +72,8 @@ pub(crate) struct QueueAppender {
     pub queue_timeout: Duration,
     pub runs: StickyShardSelector,
     pub chunk_allocator: ChunkAllocator,
+    /// The queue has set aside disk space for what is appended.
+    pub is_reserved: bool,
 }
 
 /// The client that a message comes from.
@@ -102,7 +104,9 @@ pub(crate) struct IncomingMessage {
     /// The submitter's tenant, if some recipients belong to another.
     pub(crate) submitter_tenant: Option<Arc<str>>,
     suppresses_dsns: bool,
-    hold_reason: Option<Arc<str>>,
+    pub(crate) hold_reason: Option<Arc<str>>,
+    /// The tenants' shares of the queue that the chunks count against.
+    pub(crate) claims: Vec<SpaceClaim>,
     client: ClientInfo,
     pub(crate) arrived_ms: u64,
     /// The span that the queue and delivery nodes continue, if the message is traced.
@@ -216,6 +220,7 @@ impl QueueAppender {
             submitter_tenant: None,
             suppresses_dsns: false,
             hold_reason: None,
+            claims: Vec::new(),
             client,
             arrived_ms,
             span_context: None,
@@ -411,7 +416,7 @@ impl IncomingMessage {
         let facts = self.build_message_facts(placement.id, commit, recipients, priority);
         let content = std::mem::take(&mut self.buffer).freeze();
         let (bytes, count) = (content.len(), recipients.len());
-        let append = self.outgoing.final_request(facts, content);
+        let append = self.with_space_claims(self.outgoing.final_request(facts, content));
         let (queue, timeout) = (&self.appender.queue, self.appender.queue_timeout);
         let append = pin!(queue.append_within(placement.shard, append, timeout));
         let (windows, owner) = (&self.appender.windows, &self.appender.owner);
@@ -452,6 +457,7 @@ impl IncomingMessage {
         let bytes = data.len();
         self.chunk_sizes.record_chunk(bytes);
         let chunk = self.outgoing.chunk_request(placement, data);
+        let chunk = self.with_space_claims(chunk);
         let appender = self.appender.clone();
         let next_share = appender.empty_reservation(MemoryUse::Streamed);
         let share = std::mem::replace(&mut self.reservation, next_share);

@@ -207,7 +207,12 @@ impl OutgoingMessage {
         let seq = self.chunks;
         self.chunks += 1;
         let message = proto::ulid_bytes(place.id);
-        What::Chunk(AppendChunk { message, seq, data })
+        What::Chunk(AppendChunk {
+            message,
+            seq,
+            data,
+            ..AppendChunk::default()
+        })
     }
 
     /// Builds the final request, which creates the message. `content` is the whole content, or
@@ -238,7 +243,11 @@ impl OutgoingMessage {
         facts.size = content_len + head.len() as u64;
         facts.digest = Bytes::copy_from_slice(&digest.0);
         let facts = Some(facts);
-        What::Append(AppendMessage { facts, body })
+        What::Append(AppendMessage {
+            facts,
+            body,
+            is_reserved: false,
+        })
     }
 
     /// Builds the request that aborts a chunked upload, so the queue can drop the chunks before
@@ -270,8 +279,11 @@ pub fn outcome_from_append_result(id: Ulid, result: AppendResult) -> AppendOutco
 /// so an unknown result can safely be reported as a failure.
 pub fn chunk_rejection(result: AppendResult) -> Option<(Reply, &'static str)> {
     match result {
-        AppendResult::ChunkStored => None,
+        AppendResult::ChunkStored | AppendResult::Reserved => None,
         AppendResult::Full => Some((Reply::queue_full(), "full")),
+        AppendResult::ShareFull(text) => {
+            Some((Reply::queue_share_full().with_detail(text), "share"))
+        }
         AppendResult::TimedOut { .. } => Some((Reply::queue_unreachable(), "unreachable")),
         AppendResult::Stale => Some((Reply::try_again(), "stale")),
         AppendResult::UploadGone => Some((Reply::try_again(), "upload_gone")),

@@ -20,6 +20,7 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
              addresses), `dmarc`, `milter`, \
               `options` (send options), `header` (rewriting), `duplicate`, `key_conflict`, \
               `discarded` (by a milter), `memory` (none free), `full` (queue disks), \
+              `share` (a tenant's share of them), \
               `unreachable` (queue), `unknown` (no answer from the queue), `stale` (clocks \
               differ), `upload_gone` (upload timed out), or an internal error: `conflict`, \
               `invalid`, `error`",

@@ -72,6 +72,7 @@ mod session;
 mod session_tickets;
 mod shard_runs;
 mod shares;
+mod space_claims;
 mod tls;
 mod transport;
 
@@ -181,6 +182,7 @@ pub fn start(
         queue_timeout: rpc::client::APPEND_DEADLINE,
         runs: Default::default(),
         chunk_allocator: Default::default(),
+        is_reserved: false,
     };
     let clients = net::tls::TlsClientConfigs::new(config.tls_ca.as_deref())?;
     let call_forward = RecipientVerifier::new(

@@ -124,7 +124,7 @@ impl RequestKey {
 
     /// Compares `digest` with the one stored for the key. The queue answers for a used key before it
     /// looks at the ID, and otherwise refuses an ID from 1970 as stale, so nothing is stored.
-    async fn look_up(&self, digest: [u8; 32]) -> AppendResult {
+    pub async fn look_up(&self, digest: [u8; 32]) -> AppendResult {
         self.append_key(Ulid::from_parts(0, rand::random()), digest)
             .await
     }
@@ -155,6 +155,7 @@ impl RequestKey {
         let request = What::Append(AppendMessage {
             facts: Some(facts),
             body: Bytes::new(),
+            is_reserved: self.appender.is_reserved,
         });
         let shard = queue.current_topology().shard_of_message(id);
         let timeout = self.appender.queue_timeout;

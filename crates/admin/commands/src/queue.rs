@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use admin_client::actions::item_filter;
 use admin_client::{connect, item};
 use events::OTHER_TENANTS_NOTE;
-use proto::v1::{AdminAction, DestinationSummary, ItemSummary};
+use proto::v1::{AdminAction, DestinationSummary, ItemSummary, ShareUsage};
 use rpc::QueueClient;
 use serde_json::{Value, json};
 use settings::{Filter, Output, QueueCommand};
 use terminal::Failure;
 use terminal::out::print_json;
-use terminal::table::{sanitize_for_terminal, table};
+use terminal::table::{format_size, sanitize_for_terminal, table};
 use util::clock::unix_ms;
 
 use crate::names::{self, MailSelection};
@@ -37,6 +37,7 @@ pub async fn run(command: QueueCommand) -> Result<(), Failure> {
 async fn print_summary(settings: settings::Summary) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let found = client.admin_client().queue_summary(0).await?;
+    let shares = client.admin_client().share_usage().await?;
     let shown: Vec<&DestinationSummary> = found
         .destinations
         .iter()
@@ -55,6 +56,7 @@ async fn print_summary(settings: settings::Summary) -> Result<(), Failure> {
         print_json(&json!({
             "messages": found.messages, "waiting": found.waiting, "leased": found.leased, "held": found.held,
             "cluster_time_ms": found.cluster_time_ms, "destinations": destinations,
+            "shares": Value::from_iter(shares.iter().map(share_to_json)),
         }));
         return Ok(());
     }
@@ -83,7 +85,27 @@ async fn print_summary(settings: settings::Summary) -> Result<(), Failure> {
     if rest > 0 {
         println!("and {rest} more destinations; increase --limit to show them");
     }
+    if !shares.is_empty() {
+        let rows = Vec::from_iter(shares.iter().map(share_to_row));
+        print!("\n{}", table(&["TENANT", "SHARE", "USED", "LIMIT"], &rows));
+    }
     Ok(())
+}
+
+fn share_to_json(share: &ShareUsage) -> Value {
+    json!({
+        "tenant": share.tenant, "share": share.share,
+        "used_bytes": share.used_bytes, "limit_bytes": share.limit_bytes,
+    })
+}
+
+fn share_to_row(share: &ShareUsage) -> Vec<String> {
+    vec![
+        sanitize_for_terminal(&share.tenant),
+        sanitize_for_terminal(&share.share),
+        format_size(share.used_bytes),
+        format_size(share.limit_bytes),
+    ]
 }
 
 async fn list_items(settings: settings::List) -> Result<(), Failure> {

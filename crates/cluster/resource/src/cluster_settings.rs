@@ -17,7 +17,7 @@ use crate::pool_assignment::PoolAssignments;
 use crate::pool_summary::postmaster_in;
 use crate::recipient_restrictions::RecipientRestrictions;
 use crate::release::Additions;
-use crate::validate::parse_trusted_networks;
+use crate::validate::{parse_quantity, parse_trusted_networks};
 
 /// The settings of a RelayCluster. The default applies if none is declared.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +59,13 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// Returns the tenants that have a fixed limit on their queued mail, each with its bytes.
+    pub fn queue_limits(&self) -> impl Iterator<Item = (Arc<str>, u64)> {
+        let limits = self.additions.get().into_iter();
+        (limits.flat_map(|spec| &spec.queue_limits))
+            .filter_map(|it| Some((it.tenant.as_str().into(), parse_quantity(&it.size).ok()?)))
+    }
+
     pub(crate) fn decode(body: &[u8]) -> Result<ClusterSettings, DecodeError> {
         let body: ClusterBody = decode_protobuf_body(body)?;
         let resolvers = body.resolvers.iter().map(|text| {

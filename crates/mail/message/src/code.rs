@@ -355,6 +355,11 @@ table! {
         "The disks of the queue nodes are full.",
         "`postroad queue summary` shows which destinations have mail waiting. To free up disk \
          space, see [the guide to nodes](../operations/nodes.md).";
+    /// A tenant has used up its share of the queue's disks. The detail says which.
+    queue_share_full = 452 (4, 3, 1) "share of the queue full, try again later",
+        "The mail would exceed a tenant's share of the queue's disks. Other tenants can still send.",
+        "`postroad queue summary` shows each tenant's use and limit. See \
+         [Queue space](../operations/nodes.md#queue-space).";
     /// The queue is unreachable, and the message was definitely not written.
     queue_unreachable = 451 (4, 3, 0) "queue not reachable, try again later",
         "The edge node gets no response from the queue, or a Raft group has no leader.",

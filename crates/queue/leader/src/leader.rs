@@ -2,7 +2,7 @@
 
 mod own_mail;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -2457,6 +2457,7 @@ impl Leader {
             class,
             priority: message.priority,
             trace_context: message.trace_context.clone(),
+            is_about_outbound_mail: relayed.is_some(),
             subject: DsnSubject {
                 original: &queue_id,
                 own_sender: tells_postmaster.then_some(&*message.return_path),

@@ -25,6 +25,7 @@ mod pools;
 mod request;
 mod router;
 mod rows;
+pub mod shares;
 mod streams;
 mod upgrade;
 mod waiter;

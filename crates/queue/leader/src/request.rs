@@ -106,7 +106,8 @@ impl AppendOperation {
                 let message = replica::wire::log::parse_message_id(&abandon.message);
                 Ok(AppendOperation::Abandon(message?))
             }
-            None => Err(AppendRequestError::Empty),
+            // A reservation is for the node's disk, not for a shard's leader.
+            Some(What::Reserve(_)) | None => Err(AppendRequestError::Empty),
         }
     }
 }
@@ -201,7 +202,8 @@ pub struct GroupPlacementOrder {
     pub initial_voters: Vec<u64>,
 }
 
-/// Config for DSNs, for logging of addresses, and for the choice of delivery nodes.
+/// Config for DSNs, for logging of addresses, for the choice of delivery nodes and for tenants'
+/// shares of the disk.
 #[derive(Clone, Debug, Default)]
 pub struct DsnSettings {
     /// The domains that DSNs are sent from.
@@ -212,6 +214,8 @@ pub struct DsnSettings {
     pub pools: resource::PoolAssignments,
     /// Whether delivery nodes must keep room for the mail of other tenants.
     pub has_several_tenants: bool,
+    /// The tenants whose shares of the disk have a fixed limit.
+    pub queue_limits: crate::shares::FixedLimits,
     /// Routes DSNs and notices. Without it, a DSN goes straight to its address and no notice is sent.
     pub router: Option<std::sync::Arc<dyn crate::OwnMailRouter>>,
 }

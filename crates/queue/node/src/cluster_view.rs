@@ -58,6 +58,8 @@ struct KnownRaftLeader {
 struct NodeInfo {
     client_address: String,
     full: bool,
+    /// Disk space for new mail. Older releases do not report it.
+    free_bytes: Option<u64>,
     /// Newest state machine version the node supports, or 0 if unknown.
     state_machine: u32,
     wall: Option<(u64, Instant)>,
@@ -336,6 +338,28 @@ impl ClusterView {
         })
     }
 
+    /// Records a node's disk space for new mail.
+    pub fn set_free_bytes(&self, node: u64, bytes: Option<u64>) {
+        self.write(|i| i.nodes.entry(node).or_default().free_bytes = bytes);
+    }
+
+    /// Returns this node's disk space for new mail, or `None` before it is measured.
+    pub fn own_free_bytes(&self) -> Option<u64> {
+        self.read(|i| i.nodes.get(&i.own)?.free_bytes)
+    }
+
+    /// Returns the disk space for new mail that a majority of a group's voters have. A voter that
+    /// reports none is assumed to have as much as this node.
+    pub fn majority_free_bytes(&self, group: u32) -> Option<u64> {
+        self.read(|i| {
+            let free = |node: &u64| i.nodes.get(node)?.free_bytes;
+            let (own, voters) = (free(&i.own)?, i.voters.get(&group)?);
+            let amounts = || voters.iter().map(|node| free(node).unwrap_or(own));
+            let holders = |bytes: u64| amounts().filter(|it| *it >= bytes).count();
+            amounts().filter(|it| holders(*it) > voters.len() / 2).max()
+        })
+    }
+
     /// Returns the other voters' wall clocks, extrapolated to `now`, in Unix milliseconds.
     pub fn peer_wall_clocks(&self, group: u32, now: Instant) -> Vec<u64> {
         self.read(|i| {
@@ -521,6 +545,16 @@ mod tests {
         assert!(d.is_majority_disk_full(1));
         d.record_peer_status(2, 0, false, Instant::now());
         assert!(!d.is_majority_disk_full(1));
+    }
+
+    #[test]
+    fn free_space_is_what_a_majority_has() {
+        let d = three_voter_directory();
+        assert_eq!(d.majority_free_bytes(1), None);
+        for (node, bytes, expected) in [(1, 10, 10), (2, 50, 10), (3, 30, 30), (2, 20, 20)] {
+            d.set_free_bytes(node, Some(bytes));
+            assert_eq!(d.majority_free_bytes(1), Some(expected));
+        }
     }
 
     #[test]

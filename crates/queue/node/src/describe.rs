@@ -8,6 +8,8 @@ type MetricNameLabelsHelp = (
     &'static str,
 );
 
+const SHARES: &str = "`outbound`, `outbound_scheduled_or_held`, `inbound`, `inbound_held`";
+
 /// Counters. Each is initialized to 0 for every label value given in backticks.
 pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
@@ -256,6 +258,18 @@ pub const GAUGES: &[MetricNameLabelsHelp] = &[
         &[("group", "")],
         "Stored records (suppression list entries, webhook progress markers, events rejected by \
          webhooks) in each Raft group that this node leads.",
+    ),
+    (
+        "postroad_queue_share_limit_bytes",
+        &[("tenant", ""), ("share", SHARES)],
+        "Size at which a tenant's share of this node's disk takes no more mail, if no other share \
+         changes. 0 while the share is unused.",
+    ),
+    (
+        "postroad_queue_share_used_bytes",
+        &[("tenant", ""), ("share", SHARES)],
+        "Disk space that a tenant's queued mail takes on this node. Scheduled and held mail also \
+         counts in `outbound` or `inbound`.",
     ),
 ];
 

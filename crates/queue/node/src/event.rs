@@ -53,10 +53,30 @@ pub enum SnapshotInstallError {
 pub struct AppendCall {
     /// Target shard.
     pub shard: u32,
-    /// The message or chunk to append.
-    pub kind: AppendOperation,
+    /// What the edge node asks for.
+    pub work: AppendWork,
     /// Handle for sending the response.
     pub reply: AppendResponder,
+}
+
+/// The content of an [`AppendCall`].
+pub enum AppendWork {
+    /// An operation for the shard's leader.
+    Store(AppendOperation, SpaceHints),
+    /// Sets aside disk space under this ID.
+    Reserve(message::Ulid, Vec<v1::SpaceClaim>),
+}
+
+/// What an edge node says about a message or chunk for the sake of tenants' shares of the disk. See
+/// [`v1::AppendChunk`].
+#[derive(Default)]
+pub struct SpaceHints {
+    /// A reservation covered the message.
+    pub is_reserved: bool,
+    /// The shares that a chunk counts against.
+    pub claims: Vec<v1::SpaceClaim>,
+    /// The idempotency key of a chunk's message.
+    pub key: Option<queue::IdempotencyKey>,
 }
 
 /// A request to record the results of a queue item's delivery attempt.

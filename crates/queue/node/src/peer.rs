@@ -323,6 +323,7 @@ impl PeerConnector {
             from_incarnation: self.own.incarnation.clone(),
             wall_ms: unix_ms(),
             full: self.directory.is_own_disk_full(),
+            free_bytes: self.directory.own_free_bytes(),
             messages: Vec::new(),
             leads: Vec::new(),
             state_machine: self.directory.own_state_machine(),

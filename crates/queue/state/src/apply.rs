@@ -209,6 +209,8 @@ impl ShardApplier<'_> {
         };
         if let Some(idempotency) = idempotency {
             idempotency.store(facts.message, self.rows, &mut self.state);
+            let tenant = facts.key_payer().clone();
+            self.emit_effect(Effect::KeyStored { tenant });
         }
         let schedule = facts.options.not_before.zip(append.due);
         self.create_message(NewMessage {
@@ -663,6 +665,7 @@ impl ShardApplier<'_> {
             self.leave_item_state(id, item, message, to_lease);
         }
         self.update_item_counts(before, after.as_ref());
+        self.emit_space_changes(id, before, after.as_ref(), message);
         let Some(item) = after else {
             self.rows.items().delete(&id);
             return;
@@ -699,6 +702,44 @@ impl ShardApplier<'_> {
             ItemState::Settled => {}
         }
         self.rows.items().put(id, item);
+    }
+
+    /// Emits the changes to tenants' shares of the disk that an item's transition causes.
+    fn emit_space_changes(
+        &mut self,
+        id: ItemId,
+        before: Option<&Item>,
+        after: Option<&Item>,
+        row: &Message,
+    ) {
+        if before.map(|it| it.payer(row)) == after.map(|it| it.payer(row)) {
+            return;
+        }
+        let (message, sibling) = (id.message, self.first_sibling(id, row));
+        let is_first = sibling.as_ref().is_none_or(|(other, _)| id < *other);
+        if let Some(charge) = before.map(|it| it.charge(row, is_first)) {
+            self.emit_effect(Effect::SpaceFreed { message, charge });
+        }
+        if let Some(charge) = after.map(|it| it.charge(row, is_first)) {
+            self.emit_effect(Effect::SpaceTaken { message, charge });
+        }
+        // New items get higher numbers, so only the end of an item makes another one the first.
+        if let Some((_, next)) = sibling.filter(|_| is_first && after.is_none()) {
+            let charge = next.charge_for_message(row);
+            self.emit_effect(Effect::SpaceTaken { message, charge });
+        }
+    }
+
+    /// Returns the item with the lowest number among the other items of the same message.
+    fn first_sibling(&mut self, id: ItemId, message: &Message) -> Option<(ItemId, Arc<Item>)> {
+        // Forwarding adds items, and either copy of the message's row may predate that.
+        let has_several = |row: &Message| row.items_left > 1;
+        if !has_several(message) && !has_several(&*self.rows.messages().get(&id.message)?) {
+            return None;
+        }
+        let first = ItemId { number: 0, ..id };
+        let mut items = self.rows.items().range(Some(&first), 2).into_iter();
+        items.find(|(other, _)| other.message == id.message && *other != id)
     }
 
     /// Emits the effect that tells the leader that a queue item is waiting for delivery at `due`.
@@ -2370,7 +2411,7 @@ fn apply_entry(
         index,
         now: state.time,
         state,
-        effects: Vec::with_capacity(4),
+        effects: Vec::with_capacity(6),
         recorder,
     };
     shard.apply_command(&entry.command);

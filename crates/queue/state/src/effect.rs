@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use message::{Destination, Ulid};
 
+use crate::space::Charge;
 use crate::{
     BodyExtent, ItemId, KeyReuse, LaneKey, LeaseSessionId, LeaseToken, RecordChanges,
     RecordWriteOutcome, Timestamp,
@@ -53,6 +54,25 @@ pub enum Effect {
     BodyKept(BodyExtent),
     /// A byte range of a log entry no longer holds a live message body.
     BodyDropped(BodyExtent),
+    /// A message now takes more of a tenant's share of the disk.
+    SpaceTaken {
+        /// The message ID.
+        message: Ulid,
+        /// The share and the amount.
+        charge: Charge,
+    },
+    /// A message now takes less of a tenant's share of the disk.
+    SpaceFreed {
+        /// The message ID.
+        message: Ulid,
+        /// The share and the amount.
+        charge: Charge,
+    },
+    /// An idempotency key was stored.
+    KeyStored {
+        /// The tenant that pays for it.
+        tenant: Arc<str>,
+    },
     /// A queue item entered the waiting state, so it can be leased once it is due.
     Waiting {
         /// The queue item.

@@ -33,6 +33,7 @@ pub mod retry;
 mod row;
 mod rows;
 pub mod scheduler;
+pub mod space;
 pub mod version;
 pub mod view;
 

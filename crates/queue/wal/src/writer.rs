@@ -222,6 +222,11 @@ impl LogWriter {
         self.segments.clone()
     }
 
+    /// Returns how many bytes of the segment that is being written are in use.
+    pub fn open_segment_bytes(&self) -> u64 {
+        self.active.as_ref().map_or(0, |active| active.tail)
+    }
+
     /// Returns a writer for garbage collector segments.
     pub fn gc_writer(&self) -> GcSegmentWriter {
         GcSegmentWriter::new(&self.segments, &self.config)

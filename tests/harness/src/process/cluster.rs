@@ -64,6 +64,8 @@ pub struct ClusterSpec {
     pub config_from_queue: bool,
     /// Allows partitioning queue nodes with [`Cluster::partition_queue_node`]. Requires root.
     pub partitionable: bool,
+    /// Gives the tenant a limit above any disk's size, so that its mail can fill the disks.
+    pub may_fill_disks: bool,
 }
 
 impl ClusterSpec {
@@ -80,6 +82,7 @@ impl ClusterSpec {
             shards: 4,
             config_from_queue: false,
             partitionable: false,
+            may_fill_disks: false,
         }
     }
 
@@ -249,9 +252,12 @@ impl Cluster {
 apiVersion: postroad.dev/v1alpha1
 kind: RelayCluster
 metadata: {name: chaos}
-spec: {retry: {firstSeconds: 30, maxSeconds: 30}}
-"
-        .to_owned();
+spec: {retry: {firstSeconds: 30, maxSeconds: 30}"
+            .to_owned();
+        if self.spec.may_fill_disks {
+            all += ", queueLimits: [{tenant: default, size: 1Ti}]";
+        }
+        all += "}\n";
         all += DEFAULT_EDGE_POOL;
         for (n, (domain, port)) in self.spec.relays.iter().enumerate() {
             all += &format!(

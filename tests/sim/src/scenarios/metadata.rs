@@ -71,7 +71,11 @@ pub fn a_damaged_head_is_not_appended() {
         };
         let append = |body: Bytes| {
             let facts = Some(facts.clone());
-            AppendOperation::from_wire(Some(What::Append(v1::AppendMessage { facts, body })))
+            AppendOperation::from_wire(Some(What::Append(v1::AppendMessage {
+                facts,
+                body,
+                is_reserved: false,
+            })))
         };
         assert!(
             append(with_first_bit_flipped(&data)).is_err(),

@@ -17,6 +17,7 @@ use crate::header_repair::RepairedHeader;
 use crate::log::MessageCheckResults;
 use crate::quota::QuotaReservation;
 use crate::sender_holds::holds_are_enabled;
+use crate::space_claims::claims_of_message;
 
 impl MailClient {
     /// Reserves the quota and starts the content, of at most `bytes_max` bytes. `envelope` has the
@@ -70,6 +71,7 @@ impl MailClient {
         };
         appender.owner = self.owner_of(transaction);
         let mut incoming = appender.begin_message(envelope.into(), client, bytes_max);
+        incoming.claims = claims_of_message(&transaction.recipients, 0, false);
         if let Some(send_at_ms) = transaction.requested_options.send_at_ms {
             incoming.set_default_date(send_at_ms);
         }
@@ -286,7 +288,7 @@ impl MailClient {
         Ok(())
     }
 
-    fn may_hold_sender(&self, transaction: &MailTransaction) -> bool {
+    pub(super) fn may_hold_sender(&self, transaction: &MailTransaction) -> bool {
         let mut admissions = transaction.recipients.iter().map(|it| &it.admission);
         let catalog = self.node.catalog.borrow();
         catalog.as_deref().is_some_and(holds_are_enabled)
@@ -296,7 +298,7 @@ impl MailClient {
     /// Marks the message as held if its account or sender domain is on hold for too many bounces or
     /// complaints. If a milter also holds the message, the milter's reason is stored instead, so
     /// `postroad reputation release` does not release that message.
-    async fn apply_sender_holds(
+    pub(super) async fn apply_sender_holds(
         &self,
         transaction: &mut MailTransaction,
         findings: &mut MessageCheckResults,
@@ -376,6 +378,6 @@ impl MailTransaction {
     }
 }
 
-fn count_message(outcome: &'static str) {
+pub(super) fn count_message(outcome: &'static str) {
     metrics::counter!("postroad_accepted_messages_total", "outcome" => outcome).increment(1);
 }

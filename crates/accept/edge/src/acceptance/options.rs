@@ -39,6 +39,8 @@ pub(crate) struct SendOptions {
     /// Milliseconds since the Unix epoch. A time in the past means now.
     pub send_at_ms: Option<u64>,
     pub key_state: RequestKeyState,
+    /// A [`super::SpaceReservation`] covers the message.
+    pub is_reserved: bool,
 }
 
 /// What is known about the idempotency key of a message's HTTP request.

@@ -15,6 +15,7 @@ use smtp::server::{Rejection, SubmittedContent};
 use super::milters::TransactionMilters;
 use super::{
     MailClient, MailTransaction, MessageOutcome, MessageRefusal, RefusedPart, SendOptions,
+    SpaceNeed,
 };
 use crate::append::{CHUNK_BYTES_MAX, IncomingMessage, QueueAppender};
 use crate::quota::QuotaReservation;
@@ -169,6 +170,7 @@ impl MailClient {
             utf8: envelope.smtputf8,
             ..ReceivedProtocol::default()
         };
+        appender.is_reserved = submission.options.is_reserved;
         transaction.requested_options = submission.options;
         appender.queue_timeout = HTTP_QUEUE_TIMEOUT;
         self.begin_content(
@@ -244,18 +246,18 @@ impl Upload<'_> {
         client.push_content(&mut self.transaction, &step).await;
         let incoming = self.transaction.incoming.as_ref();
         if incoming.is_some_and(IncomingMessage::has_failed) {
-            return Box::pin(self.end_without_queueing()).await;
+            return Box::pin(self.end_without_queueing()).await.map(drop);
         }
         Ok(())
     }
 
     /// Ends the content here, and returns the refusal if the message has failed or fails the checks
     /// of its header.
-    async fn end_without_queueing(&mut self) -> Result<(), MessageRefusal> {
+    async fn end_without_queueing(&mut self) -> Result<IncomingMessage, MessageRefusal> {
         let content = std::mem::replace(&mut self.content, SubmittedContent::new(0));
         let mut commit = content.finish(self.envelope.clone());
         let ended = self.client.end_content(&mut self.transaction, &mut commit);
-        ended.await.map(drop)
+        ended.await
     }
 
     async fn end_last_line(&mut self) -> Result<(), MessageRefusal> {
@@ -282,12 +284,13 @@ impl Upload<'_> {
 impl DryRun<'_> {
     /// Checks the envelope, the size, the header and the options of a message, and whether the
     /// quota covers it together with those checked before. Milters do not run, and the body is not
-    /// read. Like [`MailClient::send`], this reserves no memory.
+    /// read. Like [`MailClient::send`], this reserves no memory. Returns what the message would take
+    /// in the queue.
     pub async fn check(
         &mut self,
         submission: Submission,
         content: &[Bytes],
-    ) -> Result<(), MessageRefusal> {
+    ) -> Result<SpaceNeed, MessageRefusal> {
         let client = self.client;
         let check = pin!(async {
             // Checks seldom wait, and a thousand of them must not hold up other connections.
@@ -302,7 +305,7 @@ impl DryRun<'_> {
         &mut self,
         submission: Submission,
         content: &[Bytes],
-    ) -> Result<(), MessageRefusal> {
+    ) -> Result<SpaceNeed, MessageRefusal> {
         let (appender, bytes) = (self.client.unlimited_appender(), total_bytes(content));
         let begun = self
             .client
@@ -320,9 +323,12 @@ impl DryRun<'_> {
             }
         }
         upload.end_last_line().await?;
-        upload.end_without_queueing().await?;
+        let incoming = upload.end_without_queueing().await?;
         let reservation = upload.transaction.quota_reservation.take();
         self.reservations.extend(reservation);
-        Ok(())
+        (self
+            .client
+            .space_need(&mut upload.transaction, incoming, bytes))
+        .await
     }
 }

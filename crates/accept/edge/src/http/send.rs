@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::Response;
 use http::request::Parts;
-use message::{Mailbox, ReversePath};
+use message::{Mailbox, Reply, ReversePath};
 use util::clock::unix_ms;
 
 use super::body::RequestBody;
@@ -23,7 +23,10 @@ use super::request::new_request_id;
 use super::response::ResponseBody;
 use super::state::HttpState;
 use super::waits;
-use crate::acceptance::{IdempotencyKey, MailClient, RequestKeyState, SendOptions, Submission};
+use crate::acceptance::{
+    IdempotencyKey, MailClient, MessageRefusal, RequestKeyState, SendOptions, SpaceNeed,
+    SpaceReservation, Submission,
+};
 use crate::shares::{MemoryReservation, MemoryUse, Owner};
 
 /// Larger requests are parsed on a worker thread, so that other connections do not wait. Parsing
@@ -41,10 +44,12 @@ pub(super) struct SendHandler<'a> {
     pub head: &'a Parts,
 }
 
-/// What identifies a request if it is repeated.
+/// What identifies a request to the queue.
 struct RequestIdentity {
     key: Option<IdempotencyKey>,
     digest: [u8; 32],
+    /// The space in the queue that is set aside for a request with several messages.
+    space: Option<SpaceReservation>,
 }
 
 impl SendHandler<'_> {
@@ -77,12 +82,18 @@ impl SendHandler<'_> {
             signature.log_in(client);
         }
         let body_bytes = text.len();
-        let (request, _memory) = self.parse_within_budget(client, endpoint, text).await?;
+        let (mut request, _memory) = self.parse_within_budget(client, endpoint, text).await?;
         drop(text_memory);
 
-        let identity = self.identity(key, &sha256);
+        let (mut identity, mut needs) = (self.identity(key, &sha256), Vec::new());
         if request.dry_run || request.mode == SendMode::AllCheckedFirst {
-            Box::pin(check_all(client, &request, &identity)).await?;
+            needs = Box::pin(check_all(client, &request, &identity)).await?;
+        } else if request.messages.len() > 1 {
+            needs = Box::pin(check_each(client, &mut request, &identity)).await?;
+        }
+        if needs.len() > 1 && !request.dry_run {
+            let reserved = Box::pin(client.reserve_space(needs, identity.digest)).await;
+            identity.space = reserved.map_err(unavailable)?;
         }
         let results = match &request.messages[..] {
             _ if request.dry_run => Vec::new(),
@@ -203,7 +214,11 @@ impl SendHandler<'_> {
         hasher.update(target.map_or("", |target| target.as_str()).as_bytes());
         let mut digest = [0; 32];
         digest.copy_from_slice(hasher.finish().as_ref());
-        RequestIdentity { key, digest }
+        RequestIdentity {
+            key,
+            digest,
+            space: None,
+        }
     }
 }
 
@@ -262,6 +277,7 @@ fn submission(
             idempotency,
             send_at_ms: outgoing.send_at_ms,
             key_state,
+            is_reserved: false,
         },
     }
 }
@@ -271,16 +287,44 @@ async fn check_all(
     client: &MailClient,
     request: &SendRequest,
     identity: &RequestIdentity,
-) -> Result<(), ApiError> {
-    let mut dry_run = client.dry_run();
+) -> Result<Vec<SpaceNeed>, ApiError> {
+    let (mut dry_run, mut needs) = (client.dry_run(), Vec::new());
     for (number, message) in request.messages.iter().enumerate() {
         let outgoing = message.as_ref().map_err(ApiError::clone)?;
         let key = identity.key_of_message(number);
         let submission = submission(outgoing, key, RequestKeyState::Unchecked);
         let checked = dry_run.check(submission, &outgoing.content).await;
-        checked.map_err(|refusal| refusal_to_error(refusal, outgoing))?;
+        needs.push(checked.map_err(|refusal| refusal_to_error(refusal, outgoing))?);
     }
-    Ok(())
+    Ok(needs)
+}
+
+/// Checks each message of a request by itself, and replaces those that fail with their errors.
+async fn check_each(
+    client: &MailClient,
+    request: &mut SendRequest,
+    identity: &RequestIdentity,
+) -> Result<Vec<SpaceNeed>, ApiError> {
+    let mut needs = Vec::new();
+    for (number, message) in request.messages.iter_mut().enumerate() {
+        let mut need = SpaceNeed::default();
+        if let Ok(outgoing) = message {
+            let key = identity.key_of_message(number);
+            let submission = submission(outgoing, key, RequestKeyState::Unchecked);
+            match client.dry_run().check(submission, &outgoing.content).await {
+                Ok(checked) => need = checked,
+                // Each further message would wait for the queue again.
+                Err(it) if it.reply == Reply::queue_unreachable() => return Err(unavailable(it)),
+                Err(refusal) => *message = Err(refusal_to_error(refusal, outgoing)),
+            }
+        }
+        needs.push(need);
+    }
+    Ok(needs)
+}
+
+fn unavailable(refusal: MessageRefusal) -> ApiError {
+    ApiError::new(ErrorKind::Unavailable, refusal.reply.text)
 }
 
 async fn send_one(
@@ -290,7 +334,11 @@ async fn send_one(
     identity: &RequestIdentity,
     key_state: RequestKeyState,
 ) -> Result<Accepted, ApiError> {
-    let submission = submission(outgoing, identity.key_of_message(number), key_state);
+    let mut submission = submission(outgoing, identity.key_of_message(number), key_state);
+    if let Some(space) = &identity.space {
+        space.begin_message(number).await;
+        submission.options.is_reserved = true;
+    }
     let outcome = client.send(submission, &outgoing.content, identity.digest);
     outcome_to_result(outcome.await, outgoing)
 }

@@ -78,7 +78,7 @@ pub use relay_cluster::tracing::{TracingSpec, TracingVariable};
 pub use relay_cluster::{
     Access, AllowedNamespaces, CatchSpec, DeliveryRules, Dns, DomainOwnership, InternalTls,
     KeyCheck, LabelOperator, LabelRequirement, LabelSelector, LogAddresses, NamespacesFrom,
-    ProgrammedNodes, RelayClusterSpec, RelayClusterStatus, RetrySpec, Switch,
+    ProgrammedNodes, QueueLimitSpec, RelayClusterSpec, RelayClusterStatus, RetrySpec, Switch,
 };
 #[cfg(feature = "kube")]
 pub use relay_domain::RelayDomain;

@@ -15,6 +15,7 @@ use super::{Handling, Release};
 #[rustfmt::skip]
 pub(super) const FIELDS: &[(Release, Handling, &str)] = &[
     (Four, Nodes, "RelayCluster.pacing.sendAheadExceptions"),
+    (Four, Nodes, "RelayCluster.queueLimits"),
 
     (Three, Operator, "DeliveryPool.autoscaling"),
     (Three, Nodes, "DeliveryPool.serves"),

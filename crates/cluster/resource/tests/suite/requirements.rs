@@ -145,3 +145,10 @@ fn send_ahead_exceptions_need_level_7() {
     let spec = json!({"pacing": {"builtInReplies": "Disabled"}});
     assert_eq!(feature_level_requirement("RelayCluster", spec), None);
 }
+
+#[test]
+fn queue_limits_need_level_7() {
+    let spec = json!({"queueLimits": [{"tenant": "shop", "size": "5Gi"}]});
+    let needs = feature_level_requirement("RelayCluster", spec).unwrap();
+    assert_eq!((&*needs.field, needs.feature_level), ("queueLimits", 7));
+}

@@ -12,7 +12,7 @@ use crate::grpc::admin_client::AdminClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{
     ActRequest, ActResponse, AdminAction, DestinationSummary, ItemFilter, ItemRef, ItemSummary,
-    ListRequest, ListResponse, NodeStatus, ShowRequest, ShowResponse, StatusRequest,
+    ListRequest, ListResponse, NodeStatus, ShareUsage, ShowRequest, ShowResponse, StatusRequest,
     SummaryRequest, SummaryResponse,
 };
 use proto::{ulid, ulid_bytes};
@@ -167,6 +167,25 @@ impl AdminClient {
         Ok(sum)
     }
 
+    /// Returns the tenants' shares of the disks that are in use, each on the leading queue node
+    /// where it is fullest.
+    pub async fn share_usage(&self) -> Result<Vec<ShareUsage>, CallError> {
+        let ask = |shard| {
+            self.request_summary(SummaryRequest {
+                shard,
+                limit: 1,
+                from: String::new(),
+                only_shares: true,
+            })
+        };
+        let answers = try_join_all((0..self.shard_count().await?).map(ask)).await?;
+        let mut all = Vec::from_iter(answers.into_iter().flat_map(|it| it.shares));
+        let room = |it: &ShareUsage| i128::from(it.limit_bytes) - i128::from(it.used_bytes);
+        all.sort_by_cached_key(|it| (it.tenant.clone(), it.share.clone(), room(it)));
+        all.dedup_by(|a, b| (&a.tenant, &a.share) == (&b.tenant, &b.share));
+        Ok(all)
+    }
+
     async fn collect_summary(
         &self,
         limit: Option<usize>,
@@ -251,12 +270,19 @@ impl AdminClient {
         from: &str,
         limit: u32,
     ) -> Result<SummaryResponse, CallError> {
+        let request = SummaryRequest {
+            shard,
+            limit,
+            from: from.to_owned(),
+            only_shares: false,
+        };
+        self.request_summary(request).await
+    }
+
+    async fn request_summary(&self, request: SummaryRequest) -> Result<SummaryResponse, CallError> {
+        let shard = request.shard;
         let call = |channel| {
-            let request = SummaryRequest {
-                shard,
-                limit,
-                from: from.to_owned(),
-            };
+            let request = request.clone();
             async move { admin_grpc_client(channel).summary(request).await }
         };
         self.client

@@ -32,6 +32,11 @@ pub enum AppendResult {
     ChunkStored,
     /// The queue's disks are full, so nothing was written.
     Full,
+    /// The mail would exceed a tenant's share of the disks, so nothing was written. The text is for
+    /// the mail's sender.
+    ShareFull(String),
+    /// Disk space is set aside for the messages of a request.
+    Reserved,
     /// A different message has this ID, which indicates a bug or an attack. Nothing was
     /// overwritten.
     Conflict,
@@ -120,6 +125,7 @@ impl BatchStreamKind for AppendStreamKind {
                 append.body.len() + append.facts.as_ref().map_or(0, Message::encoded_len)
             }
             Some(What::Chunk(chunk)) => chunk.data.len(),
+            Some(What::Reserve(reserve)) => reserve.encoded_len(),
             Some(What::Abandon(_)) | None => 0,
         }
     }

@@ -169,7 +169,7 @@ impl AdminClient {
                 let request = SummaryRequest {
                     shard,
                     limit: 1,
-                    from: String::new(),
+                    ..SummaryRequest::default()
                 };
                 admin_grpc_client(channel).summary(request).await
             };

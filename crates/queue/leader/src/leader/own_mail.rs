@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use message::dsn::ComposedDsn;
 use message::{Digest, Mailbox, Ulid};
+use queue::space::OUTBOUND_REPORT_TAG;
 use queue::version::{FULL_ACCOUNTING_VERSION, SEND_OPTIONS_VERSION};
 use queue::{
     Annotations, DeliveryVerdict, Forward, ItemDeliveryReport, ItemEnvelope, ItemFailure, ItemId,
@@ -60,6 +61,8 @@ pub(super) struct OwnEnvelope<'a> {
     pub(super) class: &'a Arc<str>,
     pub(super) priority: i8,
     pub(super) trace_context: Arc<str>,
+    /// Whether the tenant's outbound share of the disk pays for it, or else the inbound one.
+    pub(super) is_about_outbound_mail: bool,
     pub(super) subject: DsnSubject<'a>,
 }
 
@@ -251,6 +254,10 @@ impl Leader {
             origin: Arc::new(MessageOrigin {
                 message_id: composed.message_id,
                 meta: envelope.subject.to_meta(),
+                tag: match envelope.is_about_outbound_mail {
+                    true => OUTBOUND_REPORT_TAG.to_owned(),
+                    false => String::new(),
+                },
                 ..MessageOrigin::default()
             }),
             trace_context: envelope.trace_context,
@@ -354,6 +361,7 @@ impl Leader {
             class: &BOUNCE_MAIL_CLASS.into(),
             priority: 0,
             trace_context: Arc::default(),
+            is_about_outbound_mail: origin.tag == OUTBOUND_REPORT_TAG,
             subject: DsnSubject {
                 own_sender: None,
                 ..subject

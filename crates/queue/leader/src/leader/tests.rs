@@ -230,7 +230,7 @@ impl LeaderHarness {
 }
 
 /// Returns the envelope and metadata of an unchunked message to one recipient.
-fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
+pub(crate) fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
     MessageEnvelope {
         message,
         tenant: "default".into(),

@@ -41,6 +41,10 @@ const LOG_BUDGET_DIVISOR: u64 = 10;
 /// [`LOG_BUDGET_DIVISOR`].
 const LOG_BUDGET_MAX: u64 = 20 << 30;
 
+/// The history gives way to mail, but not at once. It therefore counts as free space only up to
+/// this many times the space that is really free.
+const HISTORY_PER_FREE_BYTE_MAX: u64 = 3;
+
 /// Interval between disk usage checks.
 const DISK_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -295,6 +299,8 @@ impl LogThread {
                     // write takes space only by starting one.
                     if self.segments.count() != self.segments_at_disk_check {
                         self.check_disk_full();
+                    } else {
+                        self.publish_free_space(self.health.disk_usage());
                     }
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
@@ -478,7 +484,19 @@ impl LogThread {
                 .send(RaftThreadEvent::Full { node, full });
         }
         self.health.set_disk_usage(disk);
+        self.publish_free_space(disk);
         disk
+    }
+
+    /// Publishes the space for new mail, by which tenants' shares are measured.
+    fn publish_free_space(&self, disk: DiskUsage) {
+        // Usage grows by a whole segment at a time. Counting the next segment as used to the extent
+        // that the open one is filled makes the space shrink evenly.
+        let open_bytes = self.writer.open_segment_bytes();
+        let free = disk.bytes_until_full().saturating_sub(open_bytes);
+        let yielded = (self.history_bytes).min(free.saturating_mul(HISTORY_PER_FREE_BYTE_MAX));
+        let node = self.directory.own_node_id();
+        self.directory.set_free_bytes(node, Some(free + yielded));
     }
 
     /// Writes the remaining tasks before a clean shutdown.

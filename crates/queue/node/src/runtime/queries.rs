@@ -141,6 +141,7 @@ fn summary(
         destinations: destinations.collect(),
         cluster_time_ms: live.time.0,
         partial: false,
+        shares: Vec::new(),
         next: summary
             .next
             .map(|next| next.to_string())

@@ -1,7 +1,7 @@
 //! The Append stream. Responses carry the request ID and may be sent in any order.
 
 use futures::TryStreamExt;
-use leader::AppendOperation;
+use leader::{AppendOperation, AppendRequestError};
 use otel::{Span, SpanKind};
 use proto::v1;
 use proto::v1::append_request::What;
@@ -12,7 +12,7 @@ use tonic::Status;
 use super::{
     AppendResponseStream, BatchedResponseStream, GrpcServices, IN_FLIGHT_APPEND_BYTES_MAX,
 };
-use crate::event::{AppendCall, AppendResponder, StateThreadEvent};
+use crate::event::{AppendCall, AppendResponder, AppendWork, SpaceHints, StateThreadEvent};
 
 /// Bytes charged to each request for admission control, in addition to its body. Covers its pending
 /// rows and tasks.
@@ -65,10 +65,10 @@ impl GrpcServices {
                     permit: Some(permit),
                     span,
                 };
-                match AppendOperation::from_wire(request.what) {
-                    Ok(what) => calls.push(AppendCall {
+                match parse_work(request.what) {
+                    Ok(work) => calls.push(AppendCall {
                         shard: request.shard,
-                        kind: what,
+                        work,
                         reply,
                     }),
                     Err(error) => reply.send_with_details(
@@ -93,6 +93,27 @@ impl GrpcServices {
     }
 }
 
+fn parse_work(mut what: Option<What>) -> Result<AppendWork, AppendRequestError> {
+    let mut hints = SpaceHints::default();
+    match &mut what {
+        Some(What::Reserve(reserve)) => {
+            let id = replica::wire::log::parse_message_id(&reserve.reservation)?;
+            return Ok(AppendWork::Reserve(id, std::mem::take(&mut reserve.claims)));
+        }
+        Some(What::Append(append)) => hints.is_reserved = append.is_reserved,
+        Some(What::Chunk(chunk)) => {
+            let key = <[u8; 32]>::try_from(&chunk.idempotency_key[..]);
+            hints = SpaceHints {
+                is_reserved: chunk.is_reserved,
+                claims: std::mem::take(&mut chunk.claims),
+                key: key.ok().map(queue::IdempotencyKey),
+            };
+        }
+        Some(What::Abandon(_)) | None => {}
+    }
+    Ok(AppendWork::Store(AppendOperation::from_wire(what)?, hints))
+}
+
 /// Starts the OpenTelemetry span of a request that completes a traced message.
 fn start_append_span(request: &v1::AppendRequest) -> Span {
     let Some(What::Append(v1::AppendMessage {
@@ -110,6 +131,6 @@ fn request_body_len(request: &v1::AppendRequest) -> usize {
     match &request.what {
         Some(What::Append(append)) => append.body.len(),
         Some(What::Chunk(chunk)) => chunk.data.len(),
-        Some(What::Abandon(_)) | None => 0,
+        Some(What::Abandon(_) | What::Reserve(_)) | None => 0,
     }
 }

@@ -265,6 +265,7 @@ impl PeerServices {
                 full: frame.full,
             });
         }
+        (running.directory).set_free_bytes(frame.from_node, frame.free_bytes);
         running
             .directory
             .record_peer_leads(frame.from_node, &frame.leads);

@@ -385,6 +385,9 @@ fn describe_effect(effect: &Effect) -> Option<String> {
         Effect::KeptAlive { .. }
         | Effect::Waiting { .. }
         | Effect::Records { .. }
+        | Effect::SpaceTaken { .. }
+        | Effect::SpaceFreed { .. }
+        | Effect::KeyStored { .. }
         | Effect::LeftWaiting { .. }
         | Effect::LeaseEnded { .. } => {
             return None;

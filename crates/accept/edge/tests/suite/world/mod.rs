@@ -76,6 +76,7 @@ impl FakeQueueStore {
     async fn handle_append(&self, request: What) -> Option<AppendOutcome> {
         let append = match request {
             What::Append(append) => append,
+            What::Reserve(_) => return Some(AppendOutcome::Reserved),
             What::Abandon(abandon) => {
                 let id = ulid(&abandon.message).unwrap();
                 self.contents.lock().chunks.remove(&id);

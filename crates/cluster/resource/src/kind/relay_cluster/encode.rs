@@ -10,12 +10,13 @@ use crate::document::{
 };
 use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::hostname::parse_hostname;
-use crate::kind::{LogAddresses, RelayClusterSpec};
+use crate::kind::{LogAddresses, QueueLimitSpec, RelayClusterSpec};
 use crate::pacing::PacingConfig;
 use crate::release::Additions;
 use crate::target::{Target, TlsPolicy, encode_target, parse_next_hop};
 use crate::validate::{
-    NetworkError, check_bounds, parse_mail_address, parse_resolver_address, parse_trusted_network,
+    NetworkError, check_bounds, parse_dns_label, parse_mail_address, parse_quantity,
+    parse_resolver_address, parse_trusted_network,
 };
 
 /// Maximum entries in each network list of a RelayCluster.
@@ -35,6 +36,26 @@ const SUPPRESSION_DAYS_MAX: u32 = 3650;
 const TOKEN_LIFETIME_SECONDS_MIN: u32 = 600;
 /// Upper bound for `maxTokenLifetimeSeconds`: ten years, which is effectively no limit.
 const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
+/// Maximum entries in `queueLimits`, which then take up to three quarters of a config document.
+const QUEUE_LIMITS_MAX: usize = 256;
+/// Lower bound in bytes for a tenant's queue limit. Less is probably a forgotten unit.
+const QUEUE_LIMIT_BYTES_MIN: u64 = 1 << 20;
+
+fn check_queue_limits(check: &mut FieldErrorCollector, limits: &[QueueLimitSpec]) {
+    for (n, limit) in check.enumerate_with_max_len("spec.queueLimits", QUEUE_LIMITS_MAX, limits) {
+        let field = format!("spec.queueLimits[{n}].tenant");
+        check.ok_or_record(&field, parse_dns_label(&limit.tenant));
+        if limits[..n].iter().any(|it| it.tenant == limit.tenant) {
+            let text = format!("{} is listed twice; remove one entry", limit.tenant);
+            check.add_error(&field, text);
+        }
+        let field = format!("spec.queueLimits[{n}].size");
+        let bytes = check.ok_or_record(&field, parse_quantity(&limit.size));
+        if bytes.is_some_and(|bytes| bytes < QUEUE_LIMIT_BYTES_MIN) {
+            check.add_error(&field, "must be at least 1Mi; add a unit, as in 5Gi");
+        }
+    }
+}
 
 /// Validates a RelayCluster and builds its document.
 ///
@@ -148,6 +169,7 @@ pub fn encode_relay_cluster(
         );
         check.ok_or_record("spec.access.maxTokenLifetimeSeconds", seconds);
     }
+    check_queue_limits(&mut check, &spec.queue_limits);
     let pacing = (!is_default(&spec.pacing))
         .then(|| encode_pacing(&mut check, &spec.pacing, &PacingConfig::default()));
     let reputation = spec.reputation.as_ref();

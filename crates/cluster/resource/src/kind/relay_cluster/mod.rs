@@ -110,6 +110,10 @@ pub struct RelayClusterSpec {
     /// Delivery pacing: mailbox provider limits, tenant shares and reply rules.
     #[serde(skip_serializing_if = "history::is_default")]
     pub pacing: pacing::PacingSpec,
+    /// Fixed limits on tenants' queued mail. The limits of other tenants shrink with the free space.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "kube", schemars(length(max = 256)))]
+    pub queue_limits: Vec<QueueLimitSpec>,
     /// How much history queue nodes keep.
     #[serde(skip_serializing_if = "history::is_default")]
     pub events: history::EventSettings,
@@ -130,6 +134,19 @@ pub struct RelayClusterSpec {
     /// What happens to the CA and the sealing key when the RelayCluster is deleted, and to
     /// generated DKIM keys when their RelayDomain is deleted. Changes also apply to existing keys.
     pub deletion_policy: Retention,
+}
+
+/// A fixed limit on one tenant's queued mail.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
+pub struct QueueLimitSpec {
+    /// The tenant's namespace.
+    #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
+    pub tenant: String,
+    /// Disk space on each queue node for the tenant's outbound mail, and as much again for its
+    /// inbound mail, as a Kubernetes quantity of at least 1Mi. Half of it may be scheduled or held.
+    #[cfg_attr(feature = "kube", schemars(length(max = 32)))]
+    pub size: String,
 }
 
 /// Restrictions on which recipients receive mail. Older delivery nodes ignore these fields, so

@@ -171,6 +171,7 @@ impl fake_queue::FakeQueueBehaviour for ScriptedQueue {
             What::Append(append) => &append.facts.as_ref().unwrap().message,
             What::Chunk(chunk) => &chunk.message,
             What::Abandon(abandon) => &abandon.message,
+            What::Reserve(reserve) => &reserve.reservation,
         };
         match self.next_action(message) {
             ScriptedResponse::Append(outcome) => Reaction::Answer(append_answer(outcome)),
@@ -266,5 +267,6 @@ pub fn sample_append_operation(id: Ulid, body: &Bytes) -> What {
     What::Append(AppendMessage {
         facts: Some(facts),
         body: body.clone(),
+        is_reserved: false,
     })
 }

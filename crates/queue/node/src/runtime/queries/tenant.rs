@@ -144,6 +144,7 @@ fn summary(
         cluster_time_ms: live.time.0,
         next: next.map(|next| next.to_string()).unwrap_or_default(),
         partial: true,
+        shares: Vec::new(),
     }
 }
 

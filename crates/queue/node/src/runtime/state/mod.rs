@@ -5,8 +5,10 @@
 //! needs no lock and never sees a partly applied entry. Raft and the log writer have their own
 //! threads and never wait for the state thread.
 
+mod appends;
 mod history;
 mod replies;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use leader::placement::{HostedReplica, ReplicaChange, decide_replica_change};
+use leader::shares::DiskShares;
 use leader::{
     BodyCache, DsnSettings, GroupPlacementOrder, Leader, LeaderConfig, LeaderContext,
     LeaderEnvironment, LeaderOutput, LeaseRequestRouting, LeaseStreamId, LeaseStreams,
@@ -43,6 +46,7 @@ use wal::{EntryKind, HardState, LogReader, RecordLocation};
 
 use history::HistoryEventBatch;
 use replies::ReplySender;
+use shares::SharesUpkeep;
 
 use super::control::{
     ControlGroupReplica, ControlGroupSettings, redirect_config_write, redirect_membership_request,
@@ -52,8 +56,8 @@ use super::{NodeHealth, queries, snapshots};
 use crate::cluster_view::ClusterView;
 use crate::config::{Config, Error};
 use crate::event::{
-    AppendCall, ConfigWriteCall, DeliveryResultCall, IndexedRecordChanges, LeaseStreamEvent,
-    LogThreadEvent, MembershipCall, RaftThreadEvent, RecordReadTime, RecordsCall, ShardRequest,
+    ConfigWriteCall, DeliveryResultCall, IndexedRecordChanges, LeaseStreamEvent, LogThreadEvent,
+    MembershipCall, RaftThreadEvent, RecordReadTime, RecordsCall, ShardRequest,
     SnapshotInstallError, SnapshotWork, StateThreadEvent, ThreadMailboxes,
 };
 
@@ -144,6 +148,8 @@ pub struct StateThread {
     pub streams: LeaseStreams,
     pub replies: replies::PendingReplies,
     pub bodies: BodyCache,
+    pub shares: DiskShares,
+    shares_upkeep: SharesUpkeep,
     pub inbox: Receiver<StateThreadEvent>,
     pub mailboxes: ThreadMailboxes,
     pub log: Sender<LogThreadEvent>,
@@ -255,6 +261,8 @@ impl StateThread {
             streams: LeaseStreams::default(),
             replies: replies::PendingReplies::default(),
             bodies: BodyCache::new(BODY_CACHE_BYTES),
+            shares: DiskShares::new(config.segment_bytes),
+            shares_upkeep: SharesUpkeep::new(now),
             inbox: mail,
             mailboxes: to,
             log,
@@ -285,6 +293,7 @@ impl StateThread {
     /// Runs the state thread's event loop until a stop event arrives or the metadata store fails.
     pub fn run(mut self) {
         self.start_stale_row_cleanup();
+        self.recount_shares();
         loop {
             let now = Instant::now();
             let wake = self.next_wakeup_time(now);
@@ -303,6 +312,7 @@ impl StateThread {
                 return self.shut_down();
             }
             self.apply_config_changes();
+            self.maintain_shares();
             self.run_leaders();
             // Submit all leaders' proposals together so that they share one write.
             self.mailboxes.raft.process_pending();
@@ -319,6 +329,7 @@ impl StateThread {
 
     fn next_wakeup_time(&mut self, now: Instant) -> Instant {
         let mut wake = now + MAX_IDLE_SLEEP;
+        wake = self.next_count_time().map_or(wake, |at| wake.min(at));
         if !self.flushing {
             wake = wake.min(self.next_flush);
         }
@@ -530,6 +541,7 @@ impl StateThread {
             }
         }
         track_body_locations(&mut shard.rows, entry.index, entry.location, &effects);
+        self.shares.apply_effects(group, &effects, now);
         shard.rows.set_applied(entry.index, entry.term);
         if let Some(members) = shard.pending_memberships.remove(&entry.index) {
             shard
@@ -616,50 +628,8 @@ impl StateThread {
     }
 }
 
-/// Handles client requests to the shards that this node leads: append, lease, settle and queries.
+/// Handles client requests to the shards that this node leads: lease, settle and queries.
 impl StateThread {
-    fn handle_appends(&mut self, calls: Vec<AppendCall>) {
-        let now = Instant::now();
-        let mut out: BTreeMap<u32, LeaderOutput> = BTreeMap::new();
-        for call in calls {
-            let group = raft_group_of_shard(call.shard);
-            if call.shard >= self.shard_count {
-                let text = format!("shard {} does not exist on this cluster", call.shard);
-                call.reply.send_with_details(
-                    proto::v1::AppendOutcome::Invalid,
-                    String::new(),
-                    text,
-                );
-                continue;
-            }
-            let shard = self.shards.get_mut(&group);
-            let led = shard.and_then(|shard| Some((shard.leader.as_mut()?, &mut shard.rows)));
-            let Some((leader, rows)) = led else {
-                let address = self.directory.leader_address(group);
-                call.reply.send_with_details(
-                    proto::v1::AppendOutcome::NotLeader,
-                    address,
-                    String::new(),
-                );
-                continue;
-            };
-            let full = self.directory.is_majority_disk_full(group);
-            let out = out.entry(group).or_default();
-            let mut cx = LeaderContext {
-                rows,
-                streams: &mut self.streams,
-                bodies: &mut self.bodies,
-                now,
-                out,
-            };
-            let request = self.replies.add_request(ReplySender::Append(call.reply));
-            leader.handle_append_request(call.kind, request, full, &mut cx);
-        }
-        for (group, out) in out {
-            self.dispatch_leader_output(group, out);
-        }
-    }
-
     fn handle_settles(&mut self, calls: Vec<DeliveryResultCall>) {
         for call in calls {
             let group = raft_group_of_shard(call.shard);
@@ -726,6 +696,9 @@ impl StateThread {
     }
 
     fn handle_query(&mut self, query: ShardRequest) {
+        let Some(query) = self.answer_if_about_shares(query, None) else {
+            return;
+        };
         let group = raft_group_of_shard(query.shard());
         let address = self.directory.leader_address(group);
         let shard = self.shards.get_mut(&group);
@@ -1378,6 +1351,7 @@ impl StateThread {
             self.step_down_leader(group);
             self.history.unregister_replica(group - 1);
             self.shards.remove(&group);
+            self.recount_shares();
         }
         self.placement_versions.remove(&replica);
         self.removed_replicas.insert(replica);
@@ -1655,6 +1629,7 @@ impl StateThread {
             self.step_down_leader(group);
             self.history.register_replica(group - 1, index);
             self.shards.insert(group, LocalShard::new(rows));
+            self.recount_shares();
             if let Err(error) = known {
                 // The rows are durable, so a binary that supports the version can continue with
                 // them.

@@ -39,6 +39,14 @@ impl PendingReplies {
         self.waiting.remove(&request);
     }
 
+    /// Removes an append request, for the caller to answer it.
+    pub fn take_append_request(&mut self, request: RequestId) -> Option<AppendResponder> {
+        match self.waiting.remove(&request)? {
+            ReplySender::Append(reply) => Some(reply),
+            ReplySender::Settle(_) | ReplySender::Act(_) | ReplySender::Records(_) => None,
+        }
+    }
+
     /// Registers a lease stream.
     pub fn add_lease_stream(
         &mut self,

@@ -402,6 +402,7 @@ fn sample_wire_append(body: &'static [u8]) -> v1::AppendMessage {
     v1::AppendMessage {
         facts: Some(facts),
         body: Bytes::from_static(body),
+        is_reserved: false,
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use message::{Destination, Digest, Ulid};
+use queue::space::{Share, read_charges};
 use queue::*;
 
 /// Cluster time at which the tests start. In 2023, so that ULIDs can have earlier and later times.
@@ -115,6 +116,8 @@ pub struct TestShard {
     pub log: Vec<(u64, LogEntry)>,
     /// The body extents that are currently referenced, by entry index and offset.
     pub bodies: BTreeMap<(u64, u64), BodyExtent>,
+    /// The bytes in each share, according to the effects.
+    pub space: BTreeMap<(Arc<str>, Share), u64>,
 }
 
 impl TestShard {
@@ -143,14 +146,37 @@ impl TestShard {
                     let before = self.bodies.remove(&(extent.index, extent.offset));
                     assert_eq!(before, Some(*extent), "dropped what was not kept");
                 }
+                Effect::SpaceTaken { charge, .. } => {
+                    let share = (charge.tenant.clone(), charge.share);
+                    *self.space.entry(share).or_default() += charge.bytes;
+                }
+                Effect::SpaceFreed { charge, .. } => {
+                    let share = (charge.tenant.clone(), charge.share);
+                    *self.space.get_mut(&share).unwrap() -= charge.bytes;
+                }
                 _ => {}
             }
         }
         effects
     }
 
+    /// Asserts that the effects have added up to the charges that the rows give.
+    fn check_space(&mut self) {
+        let (mut counted, mut next) = (BTreeMap::new(), Some(Ulid::nil()));
+        while let Some(from) = next {
+            let charges;
+            (charges, next) = read_charges(&mut self.rows, from, 2);
+            for charge in charges {
+                *counted.entry((charge.tenant, charge.share)).or_default() += charge.bytes;
+            }
+        }
+        self.space.retain(|_, bytes| *bytes > 0);
+        assert_eq!(self.space, counted);
+    }
+
     /// Asserts all invariants that hold between entries.
     pub fn check_invariants(&mut self) {
+        self.check_space();
         let rows = &mut self.rows;
         let all = usize::MAX;
         let (mut due, mut inflight, mut held, mut timers) =
