@@ -1,5 +1,5 @@
 //! The whole-relay test: a seeded, random run of the real program, judged only from outside against
-//! four promises. `tests/README.md` states them.
+//! five promises. `tests/README.md` states them.
 //!
 //! ```text
 //! dice.rs      seeded choices, each of which can be left out
@@ -100,6 +100,11 @@ impl Outcome {
     /// Whether the run has included a backup and restore.
     pub fn has_restored(&self) -> bool {
         self.record.has_restored()
+    }
+
+    /// Whether a tenant has filled its share of the disk.
+    pub fn was_flooded(&self) -> bool {
+        self.record.was_flooded
     }
 
     /// Says in one line how much mail has flowed.

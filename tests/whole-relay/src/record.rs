@@ -63,6 +63,8 @@ pub struct Record {
     pub reported: BTreeSet<String>,
     /// Time has passed for the relay until its queue was empty.
     pub has_moved_clock: bool,
+    /// A tenant has sent scheduled mail until it was refused.
+    pub was_flooded: bool,
     /// One line for each step, in order.
     pub dialogue: Vec<String>,
     /// The breaches that were evident at once.

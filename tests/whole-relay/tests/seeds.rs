@@ -13,8 +13,8 @@ fn check(seed: u64) -> Outcome {
 }
 
 #[test]
-fn promises_hold_for_seed_1() {
-    check(1);
+fn promises_hold_when_a_tenant_floods_the_queue() {
+    assert!(check(1).was_flooded(), "choose a seed with a flood");
 }
 
 #[test]

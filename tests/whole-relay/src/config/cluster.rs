@@ -86,6 +86,9 @@ fn draw_cluster(draft: &mut Draft) {
     if draft.has("cluster", "sendAheadExceptions", 10) {
         spec["pacing"]["sendAheadExceptions"] = json!(["*"]);
     }
+    if draft.has("cluster", "queueLimits", 20) {
+        spec["queueLimits"] = json!([{"tenant": TENANTS[2], "size": "8Mi"}]);
+    }
     draft.add_to_cluster("RelayCluster", "postroad", spec);
 }
 

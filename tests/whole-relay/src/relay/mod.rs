@@ -76,6 +76,14 @@ impl Relay {
         Ok(relay)
     }
 
+    /// Sets flags for the next start.
+    pub fn set_flags(&mut self, flags: &[(&'static str, &str)]) {
+        let flags = flags
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()));
+        self.up.flags.extend(flags);
+    }
+
     /// Returns an account's API key and SES credentials.
     pub fn keys(&self, tenant: &str, account: &str) -> &'static Value {
         &self.secrets.keys[&format!("{tenant}-{account}")]

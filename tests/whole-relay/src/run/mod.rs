@@ -2,6 +2,7 @@
 
 mod commands;
 mod drain;
+mod flood;
 mod reactions;
 mod stranger;
 
@@ -11,7 +12,7 @@ use std::slice;
 use anyhow::Result;
 use harness::wait::wait_for;
 
-use crate::client::{self, Verdict};
+use crate::client::{self, Answer, Verdict};
 use crate::config::Config;
 use crate::dice::Recipe;
 use crate::finding::{Finding, Rule};
@@ -71,10 +72,17 @@ pub fn execute(recipe: &Recipe) -> Result<Record> {
 
 impl Run<'_> {
     fn all_steps(&mut self) -> Result<()> {
+        let flood = self.recipe.part("flood", 20);
+        if flood.is_some() {
+            self.relay.set_flags(&flood::SMALL_DISK);
+        }
         self.write_next_config()?;
         self.relay.start(0)?;
         for step in plan::draw(self.recipe) {
             self.take(step)?;
+        }
+        if let Some(mut dice) = flood {
+            self.flood(&mut dice)?;
         }
         self.drain()
     }
@@ -156,6 +164,21 @@ impl Run<'_> {
         self.send(slice::from_ref(mail))
     }
 
+    /// Makes a request once, and records the answers.
+    fn submit(&mut self, mails: &[Mail]) -> Result<Vec<Answer>> {
+        let answers = client::submit(&self.relay, mails)?;
+        for (mail, answer) in mails.iter().zip(&answers) {
+            let submission = Submission {
+                mail: mail.clone(),
+                answer: answer.clone(),
+                version: self.version(),
+            };
+            self.note(submission.to_string());
+            self.record.add_submission(submission);
+        }
+        Ok(answers)
+    }
+
     /// Makes a request. Like a real client, it repeats ordinary mail after a temporary failure.
     fn send(&mut self, mails: &[Mail]) -> Result<()> {
         let first = &mails[0];
@@ -173,17 +196,7 @@ impl Run<'_> {
             }
         }
         let answer = wait_for("ordinary mail to be accepted", || {
-            let answers = client::submit(&self.relay, mails)?;
-            for (mail, answer) in mails.iter().zip(&answers) {
-                let version = self.version();
-                let submission = Submission {
-                    mail: mail.clone(),
-                    answer: answer.clone(),
-                    version,
-                };
-                self.note(submission.to_string());
-                self.record.add_submission(submission);
-            }
+            let answers = self.submit(mails)?;
             let is_temporary = matches!(answers[0].verdict, Verdict::Deferred | Verdict::Unknown);
             Ok(answers
                 .into_iter()
