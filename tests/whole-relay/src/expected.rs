@@ -3,16 +3,10 @@
 use crate::finding::Finding;
 
 /// Kinds of finding, such as `Vanished/alias`, each with the reason why it is tolerated.
-const EXPECTED: &[(&str, &str)] = &[
-    (
-        "ForeignIdentity/pool-after-change",
-        "when a pool is added or removed, mail that is already leased can leave from another pool",
-    ),
-    (
-        "OrdinaryRefused/late-bounce-after-restore",
-        "inbound mail makes a new SRS key before `restore --suppressions` has restored the old one",
-    ),
-];
+const EXPECTED: &[(&str, &str)] = &[(
+    "OrdinaryRefused/late-bounce-after-restore",
+    "inbound mail makes a new SRS key before `restore --suppressions` has restored the old one",
+)];
 
 impl Finding {
     /// Returns the reason why this kind of finding is tolerated, if it is.

@@ -20,6 +20,7 @@ use crate::connect::tls;
 use crate::content::signature::MessageSignatures;
 use crate::intake::restrictions::{self, RecipientRedirect};
 use crate::outcome::reason;
+use crate::route::choice::RouteChoice;
 use crate::route::sources::TriedSources;
 use crate::route::{Hop, RouteError};
 
@@ -44,6 +45,8 @@ pub(crate) struct DeliveryItem {
     pub(crate) merged_recipients: Vec<u32>,
     /// Set if this attempt goes to `delivery.redirectTo`.
     pub(crate) redirect: Option<RecipientRedirect>,
+    /// What the route was chosen from.
+    pub(crate) route_choice: RouteChoice,
     /// Suppression list keys that were already checked for this item. Used to detect a recipient
     /// that becomes suppressed while the item waits on this node.
     pub(crate) screened_keys: suppression::UnlistedKeyHashes,

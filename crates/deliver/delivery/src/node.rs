@@ -163,6 +163,7 @@ pub(crate) fn start_node_tasks(
     let changes = Arc::new(ConfigChangeWatcher {
         configured: configured.clone(),
         notices: notices.clone(),
+        outcomes: outcomes.clone(),
         limits: limits.clone(),
         logins: logins.clone(),
         next_hops: next_hops.clone(),

@@ -1,9 +1,10 @@
-//! Reacts to runtime changes of credentials and routes by retrying the affected mail immediately.
+//! Reacts to runtime changes of credentials, pools and routes by giving back or retrying the
+//! affected mail immediately.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use lease::LeasePause;
+use lease::{AttemptStopReason, LeasePause};
 use resource::Catalog;
 
 use crate::clock::now;
@@ -13,6 +14,7 @@ use crate::limits::ClusterLimitState;
 use crate::limits::parking::LanePauser;
 use crate::live_config::LiveConfig;
 use crate::notice::LeaseCommandSender;
+use crate::outcome::DeliveryResultReporter;
 use crate::route::next_hops::NextHopRegistry;
 use crate::route::resolve::RouteKey;
 use crate::route::site::MxHostSetCache;
@@ -24,6 +26,7 @@ const NEXT_HOPS_PER_YIELD: usize = 1_000;
 pub(crate) struct ConfigChangeWatcher {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) notices: LeaseCommandSender,
+    pub(crate) outcomes: Arc<DeliveryResultReporter>,
     pub(crate) limits: Arc<ClusterLimitState>,
     pub(crate) logins: Arc<LoginManager>,
     pub(crate) next_hops: Arc<NextHopRegistry>,
@@ -52,8 +55,21 @@ impl ConfigChangeWatcher {
         while catalog.changed().await.is_ok() {
             let after = catalog.borrow_and_update().clone().unwrap_or_default();
             self.limits.apply_catalog(&after);
+            self.release_mail_with_outdated_route().await;
             self.retry_mail_with_changed_route(&before, &after).await;
             before = after;
+        }
+    }
+
+    /// Gives back the waiting mail that may no longer leave as planned, so that it does not wait for
+    /// a connection that it cannot use.
+    async fn release_mail_with_outdated_route(&self) {
+        for next_hop in self.next_hops.active.all() {
+            let is_outdated = |work: &_| self.configured.is_route_outdated(work, &next_hop);
+            for work in next_hop.drain_matching(is_outdated) {
+                (self.outcomes).abandon_attempt(work.item, AttemptStopReason::Fenced);
+            }
+            tokio::task::coop::consume_budget().await;
         }
     }
 

@@ -15,7 +15,7 @@ use super::{ReadinessProbe, Role};
 
 /// Returns the catalog as the nodes of the pool `name` see it.
 pub fn follow_delivery_pool(mut all: CatalogReceiver, name: String) -> CatalogReceiver {
-    let select = move |all: &mut CatalogReceiver, before: Option<Arc<Catalog>>| {
+    let select = move |all: &mut CatalogReceiver| {
         let catalog = all.borrow_and_update().clone()?;
         let mut pools = catalog.delivery_pools().iter();
         if !pools.any(|pool| pool.assignment.name == name) {
@@ -24,24 +24,17 @@ pub fn follow_delivery_pool(mut all: CatalogReceiver, name: String) -> CatalogRe
                 "the configuration has no DeliveryPool with this name, so this node gets no mail; \
                  add the pool, or correct --delivery-pool"
             );
-            // Keep the previous settings, because the mail that the node already holds must not
-            // leave with the default ones. The node gets no further mail, since the queue no longer
-            // knows its pool.
-            if let Some(before) = before.filter(|before| before.needs_pool_assignment()) {
-                return Some(before);
-            }
         }
         Some(Arc::new(catalog.for_delivery_pool(&name)))
     };
-    let (sender, own) = watch::channel(select(&mut all, None));
+    let (sender, own) = watch::channel(select(&mut all));
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 Ok(()) = all.changed() => {}
                 () = sender.closed() => return,
             }
-            let before = sender.borrow().clone();
-            sender.send_replace(config::run_blocking(|| select(&mut all, before)));
+            sender.send_replace(config::run_blocking(|| select(&mut all)));
         }
     });
     own
@@ -110,7 +103,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_keeps_the_settings_of_its_removed_pool() {
+    async fn a_node_of_a_removed_pool_takes_no_mail() {
         let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: bulk}\n\
                     spec: {serves: {classes: [bulk]}, egress: {hostname: bulk.test}}\n";
         let catalog = resource::compile_files_to_catalog(vec![("a.yaml".into(), pool.into())]);
@@ -119,7 +112,7 @@ mod tests {
         sender.send_replace(Some(Arc::default()));
         own.changed().await.unwrap();
         let catalog = own.borrow().clone().unwrap();
-        assert_eq!(catalog.delivery_hostname(), Some("bulk.test"));
+        assert!(!catalog.pool_assignments().divides_mail());
         assert!(catalog.needs_pool_assignment());
     }
 }

@@ -82,6 +82,8 @@ pub(crate) struct Connection {
     pub(crate) tls: String,
     /// The CA bundles in effect when the connection was opened.
     pub(crate) ca_bundles: Vec<CaBundle>,
+    /// The node's pool when the connection was opened. The host knows it by that pool's name.
+    pub(crate) pool: String,
     /// Why TLS failed although the host offers it. Otherwise empty.
     pub(crate) tls_failure: String,
     /// Why the connection uses plaintext, if that is worth reporting. Otherwise empty.
@@ -197,6 +199,7 @@ impl Connection {
             connect_ms,
             tls,
             ca_bundles: Vec::new(),
+            pool: String::new(),
             tls_failure: String::new(),
             plaintext_reason: "",
             login: login.cloned(),

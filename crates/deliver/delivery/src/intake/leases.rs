@@ -309,6 +309,7 @@ impl LeaseDriver {
                             final_recipients: Vec::new(),
                             merged_recipients: Vec::new(),
                             redirect: None,
+                            route_choice: Default::default(),
                             screened_keys: Default::default(),
                             lost_connections: 0,
                             doubted_rejection: None,

@@ -9,8 +9,10 @@ pub(crate) mod suppress;
 pub(crate) mod suspects;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use feedback::FeedbackDisposition;
+use lease::{AttemptStopReason, Lane, LeasePause, LeasePauseCause};
 use message::Mailbox;
 use proto::v1;
 use proto::version::FULL_ACCOUNTING;
@@ -27,10 +29,16 @@ use crate::intake::suspects::{CrashSuspect, CrashTracker};
 use crate::lifecycle::NodeLifecycle;
 use crate::limits::parking::LanePauser;
 use crate::live_config::LiveConfig;
+use crate::notice::LeaseTaskCommand;
 use crate::outcome::DeliveryResultReporter;
+use crate::route::choice::{RouteChoice, is_for_own_pool};
 use crate::route::dispatch::NextHopDispatcher;
 use crate::route::resolve::RouteKey;
 use crate::route::sender;
+
+/// How long a node takes no mail of a lane that its own configuration gives to another pool. A
+/// change reaches all nodes in about this time.
+const OTHER_POOL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Checks newly leased items against suppressions and delivery restrictions, and passes them to the
 /// dispatcher.
@@ -49,7 +57,7 @@ pub(crate) struct LeasedItemIntake {
 
 /// Why an item goes to no next hop.
 enum NotRouted {
-    /// The node is shutting down, and has returned the item to the queue.
+    /// The node has returned the item to the queue.
     Released,
     /// Every recipient has its result.
     Finished(Vec<v1::RecipientResult>),
@@ -102,7 +110,23 @@ impl LeasedItemIntake {
         self.admit(work)?;
 
         let catalog = self.configured.catalog.borrow().clone();
-        let catalog = catalog.as_deref();
+        let via = self.choose_route_in(catalog.as_deref(), work).await?;
+        self.admit(work)?;
+        if let Some(catalog) = &catalog {
+            if !is_for_own_pool(catalog, work, &via) {
+                self.release_to_other_pool(work);
+                return Err(NotRouted::Released);
+            }
+            work.route_choice.catalog = Arc::downgrade(catalog);
+        }
+        Ok(via)
+    }
+
+    async fn choose_route_in(
+        &self,
+        catalog: Option<&Catalog>,
+        work: &mut DeliveryItem,
+    ) -> Result<RouteKey, NotRouted> {
         let original_sender = self.process_if_feedback(catalog, work).await?;
         if original_sender.is_none() {
             self.inbound_domains.remember_if_inbound(work, catalog);
@@ -111,10 +135,7 @@ impl LeasedItemIntake {
         let restricted = catalog.map(|catalog| restrictions::apply_restrictions(catalog, work));
         let destination = match restricted {
             Some(RestrictedRoute::Nobody(results)) => return Err(NotRouted::Finished(results)),
-            Some(RestrictedRoute::Inbox(inbox)) => {
-                self.admit(work)?;
-                return Ok(RouteKey::Fixed(vec![inbox]));
-            }
+            Some(RestrictedRoute::Inbox(inbox)) => return Ok(RouteKey::Fixed(vec![inbox])),
             Some(RestrictedRoute::Redirected(domain)) => domain,
             // Returned mail keeps its destination for queue pacing, but goes to the sender's domain.
             Some(RestrictedRoute::Destination) | None => match &original_sender {
@@ -123,15 +144,42 @@ impl LeasedItemIntake {
             },
         };
 
-        let from = match original_sender {
-            Some(_) => None,
-            None => self.sending_domain_if_needed(work).await?,
+        let is_by_sender = catalog.is_some_and(Catalog::routes_by_sender);
+        let sending_domain = match original_sender {
+            None if is_by_sender => self.sending_domain(work).await?,
+            _ => None,
         };
-        self.admit(work)?;
-        let (arrived_ms, tenant) = (work.arrived_ms(), work.tenant());
-        Ok(self
-            .configured
-            .route_for(&destination, arrived_ms, tenant, from.as_deref()))
+        let (arrived_ms, tenant, from) =
+            (work.arrived_ms(), work.tenant(), sending_domain.as_deref());
+        let via =
+            (self.configured).route_in_catalog(catalog, &destination, arrived_ms, tenant, from);
+        work.route_choice = RouteChoice {
+            is_by_sender,
+            destination: Some(destination),
+            sending_domain,
+            ..RouteChoice::default()
+        };
+        Ok(via)
+    }
+
+    /// Gives back an item that the leader assigned by another version of the configuration. Without
+    /// the pause, the leader would lease it to this node again at once.
+    fn release_to_other_pool(&self, work: &DeliveryItem) {
+        let lane = Lane {
+            shard: work.shard,
+            destination: work.destination().into(),
+            tenant: work.tenant().into(),
+            class: work.traffic_class().into(),
+        };
+        let text = "the configuration of the delivery node gives this mail to another \
+             DeliveryPool; if this lasts, check that all nodes have the same configuration";
+        let pause = LeasePause {
+            duration: OTHER_POOL_PAUSE,
+            cause: LeasePauseCause::Asked,
+            text: text.into(),
+        };
+        (self.dispatcher.notices).send(LeaseTaskCommand::SetLanePause(lane, Some(pause)));
+        (self.outcomes).abandon_attempt(work.item, AttemptStopReason::Fenced);
     }
 
     /// Releases the item if the node is shutting down, which can begin while a step waits.
@@ -228,14 +276,8 @@ impl LeasedItemIntake {
         needs_queue && self.queue.current_topology().state_machine() >= FULL_ACCOUNTING
     }
 
-    /// Returns the item's sending domain, if routes depend on it.
-    async fn sending_domain_if_needed(
-        &self,
-        work: &DeliveryItem,
-    ) -> Result<Option<String>, NotRouted> {
-        if !self.configured.routes_by_sender() {
-            return Ok(None);
-        }
+    /// Returns the domain that the item was sent as.
+    async fn sending_domain(&self, work: &DeliveryItem) -> Result<Option<String>, NotRouted> {
         if !work.has_trusted_sender() {
             // Route forwarded mail by the forwarding domain, because its claimed sender cannot be
             // trusted.

@@ -1,6 +1,7 @@
 //! Orders the hosts that may accept a destination's mail (RFC 5321 section 5.1). DNS responses and
 //! randomness are arguments; `resolve` performs the lookups.
 
+pub(crate) mod choice;
 pub(crate) mod dispatch;
 pub(crate) mod family;
 pub(crate) mod guard;

@@ -21,6 +21,7 @@ mod oauth_credentials;
 mod odd_records;
 mod pacing;
 mod policy_lookups;
+mod pool_changes;
 mod providers;
 mod proxies;
 mod reasons;

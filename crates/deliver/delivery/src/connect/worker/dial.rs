@@ -58,11 +58,12 @@ impl ConnectionWorker {
                         .local_deferral_result("4.3.5", &missing.to_string()),
                 )
             })?;
+        let pool = self.context.live_config.pool_name();
         let mut connection = match &hop.login {
             Some(login) => self.dial_and_log_in(hop, login).await?,
             None => self.dial_without_login(hop).await?,
         };
-        connection.ca_bundles = ca_bundles;
+        (connection.ca_bundles, connection.pool) = (ca_bundles, pool);
         Ok(connection)
     }
 

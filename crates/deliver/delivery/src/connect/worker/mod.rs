@@ -482,6 +482,9 @@ impl ConnectionWorker {
         let Some((work, mut permit)) = self.with_send_permit(work).await else {
             return ConnectionState::Usable;
         };
+        let Some(work) = self.give_back_if_outdated(work, connection) else {
+            return ConnectionState::Usable;
+        };
         let start = now();
         let Some((work, admitted)) = self.charge_quota(&connection.hop, work).await else {
             return ConnectionState::Usable;
@@ -625,12 +628,13 @@ impl ConnectionWorker {
         }
     }
 
-    /// Returns whether the connection's CA bundles or credentials have changed, or its token has
-    /// expired.
+    /// Returns whether the connection's pool, CA bundles or credentials have changed, or its token
+    /// has expired.
     fn has_outdated_login_or_trust(&self, connection: &Connection) -> bool {
         let login = connection.login.as_ref();
         login.is_some_and(|login| !self.context.logins.is_login_still_valid(login))
             || self.ca_bundles_changed(connection)
+            || self.context.live_config.has_left_pool(&connection.pool)
     }
 
     fn set_connection_established(&mut self, established: bool) {

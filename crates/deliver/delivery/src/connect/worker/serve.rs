@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lease::AttemptStopReason;
+use lease::{AttemptStage, AttemptStopReason};
 
 use super::{ConnectionEnd, ConnectionState, ConnectionWorker, quit_and_wait_for_close};
 use crate::attempt::{AttemptInfo, DeliveryItem};
@@ -196,7 +196,9 @@ impl ConnectionWorker {
     fn begin_item(&self, work: DeliveryItem) -> Option<DeliveryItem> {
         let context = &self.context;
         let work = (context.dispatcher).reroute_if_stale(work, &self.next_hop.route)?;
-        let begun = if is_newly_suppressed(&context.suppressions, &work) {
+        let begun = if is_newly_suppressed(&context.suppressions, &work)
+            || context.live_config.is_route_outdated(&work, &self.next_hop)
+        {
             Err(AttemptStopReason::Fenced)
         } else {
             let mut leased = context.outcomes.leased();
@@ -207,6 +209,32 @@ impl ConnectionWorker {
             return None;
         }
         Some(work)
+    }
+
+    /// Returns the item, unless the configuration no longer lets this connection send it.
+    pub(super) fn give_back_if_outdated(
+        &self,
+        mut work: DeliveryItem,
+        connection: &Connection,
+    ) -> Option<DeliveryItem> {
+        let (config, outcomes) = (&self.context.live_config, &self.context.outcomes);
+        if !config.is_route_outdated(&work, &self.next_hop)
+            && !config.has_left_pool(&connection.pool)
+        {
+            return Some(work);
+        }
+        let stage = outcomes.leased().get(work.item).map(|held| held.stage);
+        if work.is_delivered_in_part() || stage == Some(AttemptStage::PastDot) {
+            // The results of the earlier transactions must reach the queue.
+            work.retries_at_once = true;
+            let text = "the DeliveryPool or the route changed during this attempt; the next \
+                 attempt will use the new one";
+            // RFC 3463 X.3.5: system incorrectly configured.
+            outcomes.defer_without_attempt(work, "4.3.5", text);
+        } else {
+            outcomes.abandon_attempt(work.item, AttemptStopReason::Fenced);
+        }
+        None
     }
 
     /// Acquires the rate limiter's permit for a transaction. An item's first transaction already

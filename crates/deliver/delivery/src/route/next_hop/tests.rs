@@ -19,6 +19,7 @@ fn test_item(number: u32) -> DeliveryItem {
         final_recipients: Vec::new(),
         merged_recipients: Vec::new(),
         redirect: None,
+        route_choice: Default::default(),
         screened_keys: Default::default(),
         lost_connections: 0,
         doubted_rejection: None,

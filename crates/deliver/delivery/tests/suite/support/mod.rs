@@ -132,7 +132,7 @@ impl TestEnv {
             tls: issue_node_tls(self.dir.path(), Role::Delivery, "pool"),
             name: "d1".into(),
         });
-        let (_, catalog) = watch::channel(Some(Arc::new(self.catalog.clone())));
+        let (catalog_sender, catalog) = watch::channel(Some(Arc::new(self.catalog.clone())));
         let (_, keys) = watch::channel(self.keys.clone());
         let (ready_tx, ready) = watch::channel(false);
         let shutdown = CancellationToken::new();
@@ -147,6 +147,7 @@ impl TestEnv {
             shutdown.clone(),
         ));
         RunningNode {
+            catalog: catalog_sender,
             ready,
             shutdown,
             task,
@@ -253,6 +254,8 @@ impl SelfSignedCert {
 }
 
 pub struct RunningNode {
+    /// Changes the node's configuration.
+    pub catalog: watch::Sender<Option<Arc<Catalog>>>,
     pub ready: watch::Receiver<bool>,
     pub shutdown: CancellationToken,
     pub task: tokio::task::JoinHandle<Result<(), delivery::Error>>,

@@ -163,6 +163,17 @@ impl FakeQueue {
         .await
     }
 
+    /// Waits until the node is done with an item. Returns whether it gave the item back.
+    pub async fn wait_until_released_or_settled(&self, id: Ulid) -> bool {
+        eventually("released or settled", || {
+            let state = self.state.lock();
+            let is_released = state.released.contains(&id);
+            let is_settled = (state.settled.iter()).any(|it| message_id_of(&it.item) == Some(id));
+            (is_released || is_settled).then_some(is_released)
+        })
+        .await
+    }
+
     /// Returns how many times the delivery node has reported the results of a delivery attempt.
     pub fn settle_count(&self) -> usize {
         self.state.lock().settled.len()
