@@ -107,6 +107,7 @@ impl SignatureCache {
         rewritten: &RewrittenFields,
     ) -> Result<SigningResult, BodyReadError> {
         let keys = self.keys.borrow().clone();
+        (work.signature).keep_only_signed_by(Arc::<SigningKeys>::downgrade(&keys));
         if !work.has_trusted_sender()
             && let Some(catalog) = { configured.catalog.borrow().clone() }
             && let Some((domain, wants_seal)) = seal::forwarding_domain(&catalog, work)
