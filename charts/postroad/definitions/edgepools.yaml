@@ -212,7 +212,7 @@ spec:
                       Lets clients look up and cancel their tenant's messages and manage its suppression list.
                       The nodes' certificate then carries the right to do so for any tenant, so prefer a pool that
                       the internet cannot reach. Without Kubernetes, issue that certificate with
-                      `postroad pki issue --role edge --read-access`.
+                      `postroad pki issue --role edge --read-access`. Under `postroad up`, the default is true.
                     type: boolean
                   trustedProxies:
                     default: []

@@ -137,7 +137,7 @@ pub async fn start_roles(
     }
     wait_for_leader(&queues).await;
     config.auth = AuthUse::Optional;
-    config.always_read_access = true;
+    config.default_read_access = true;
     config.tls_ca = settings.resolver.tls_ca.clone();
     role::set_client_addresses(&settings.clients, &mut config);
     config.log_addresses = settings.logs.log_addresses;

@@ -74,9 +74,9 @@ pub struct Config {
     /// Accepts every user name and password, also without TLS. Such a login grants nothing: the
     /// client's network decides what it may send. Only `postroad dev` sets this.
     pub accept_any_login: bool,
-    /// Serves the HTTP routes that read or change stored data even if no EdgePool sets
+    /// Serves the HTTP routes that read or change stored data unless an EdgePool sets
     /// `http.readAccess`. For an edge in the queue's own process, whose certificate has the right.
-    pub always_read_access: bool,
+    pub default_read_access: bool,
     /// The node runs in a pod, so it listens on the EdgePool's container ports instead of its
     /// declared ports.
     pub is_pod: bool,
@@ -131,7 +131,7 @@ impl Config {
             starttls: StartTlsPolicy::WithCertificates,
             auth: AuthUse::Off,
             accept_any_login: false,
-            always_read_access: false,
+            default_read_access: false,
             is_pod: false,
             client_address: None,
             proxies: None,

@@ -59,8 +59,9 @@ pub struct EdgeSettings {
 pub struct HttpSettings {
     /// Reverse proxies whose X-Forwarded-For and X-Forwarded-Proto header fields are believed.
     pub trusted_proxies: TrustedProxyNetworks,
-    /// Clients may look up and cancel messages and manage suppressions.
-    pub read_access: bool,
+    /// Clients may look up and cancel messages and manage suppressions. `None` leaves it to the
+    /// node.
+    pub read_access: Option<bool>,
 }
 
 /// Settings of one listening port.

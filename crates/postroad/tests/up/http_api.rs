@@ -40,6 +40,10 @@ struct ApiRelay {
 
 impl ApiRelay {
     fn new(target_port: u16, slow_port: u16) -> ApiRelay {
+        ApiRelay::with_edge_fields(target_port, slow_port, "")
+    }
+
+    fn with_edge_fields(target_port: u16, slow_port: u16, fields: &str) -> ApiRelay {
         let (env, port) = (TestEnv::new(target_port), free_port::free_port().unwrap());
         let resource = |kind: &str, metadata: &str, spec: &str| {
             format!(
@@ -51,7 +55,7 @@ impl ApiRelay {
         let mut text = resource(
             "EdgePool",
             "name: edge",
-            &format!("listeners: [{{{listener}}}]"),
+            &format!("listeners: [{{{listener}}}], {fields}"),
         );
         for (name, domain, port) in [
             ("in", "example.com", target_port),
@@ -304,5 +308,21 @@ fn the_queue_ties_a_key_to_a_batch_whose_first_message_fails() {
     }
     for other in ["a@example.com", "nobody"] {
         assert_eq!(send(&[other]).0, 409);
+    }
+}
+
+#[test]
+fn only_an_explicit_setting_turns_read_access_off() {
+    let sink = SmtpServer::start();
+    for (http, expected) in [("readAccess: false", 403), ("trustedProxies: []", 200)] {
+        let fields = format!("http: {{{http}}}");
+        let relay = ApiRelay::with_edge_fields(sink.port(), sink.port(), &fields);
+        let up = relay.start();
+        let path = relay.queue("order", json!({"to": "a@example.com"}));
+        sink.next_message();
+        for path in [&path, "/v1/suppressions"] {
+            wait_until(|| relay.get("shop", path).0 == expected);
+        }
+        up.stop().unwrap();
     }
 }

@@ -35,9 +35,10 @@ impl<'a> TenantQueue<'a> {
         tenant: &'a str,
     ) -> Result<TenantQueue<'a>, ApiError> {
         let node = &state.node;
-        if !node.config.always_read_access && !node.settings().http.read_access {
+        let declared = node.settings().http.read_access;
+        if !declared.unwrap_or(node.config.default_read_access) {
             let text = "this listener only sends mail; to look up or cancel messages and to \
-                 manage suppressions, set http.readAccess in the EdgePool";
+                 manage suppressions, set http.readAccess to true in the EdgePool";
             return Err(ApiError::new(ErrorKind::Forbidden, text));
         }
         let limited = node.appender.queue.for_tenant(tenant);

@@ -161,7 +161,7 @@ fn edge_pool_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
             "client_address": edge.client_address,
             "listeners": edge.listeners.iter().map(listener_json).collect::<Vec<_>>(),
             "proxy_networks": to_strings(edge.proxies.iter()),
-            "http": { "read_access": edge.http.read_access,
+            "http": { "read_access": edge.http.read_access == Some(true),
                       "trusted_proxies": to_strings(edge.http.trusted_proxies.iter()) },
             "disabled_extensions": edge.disabled_extensions, "authentication_id": edge.authentication_id.as_deref(),
             "milters": edge.milters.iter().map(filters::milter_json).collect::<Vec<_>>(),
@@ -429,9 +429,10 @@ fn describe_edge_pool(edge: &EdgeSettings, hostname: Option<&str>) -> String {
         let proxies = proxies.collect::<Vec<_>>().join(", ");
         parts.push(format!("trusted HTTP proxies: {proxies}"));
     }
-    if edge.http.read_access {
-        parts.push("HTTP clients may look up and cancel messages and manage suppressions".into());
-    }
+    parts.extend(edge.http.read_access.map(|is_allowed| match is_allowed {
+        true => "HTTP clients may look up and cancel messages and manage suppressions".into(),
+        false => "HTTP clients may only send".into(),
+    }));
     if !edge.disabled_extensions.is_empty() {
         let names = edge
             .disabled_extensions

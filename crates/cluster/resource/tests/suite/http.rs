@@ -45,7 +45,7 @@ fn an_http_listener_is_https_and_gives_no_read_access_by_default() {
         .unwrap();
     assert!(!edge.listeners[0].is_http() && edge.listeners[1].is_http());
     assert_eq!(edge.listeners[1].tls, TlsMode::Implicit);
-    assert!(!edge.http.read_access && edge.http.trusted_proxies.is_empty());
+    assert!(edge.http.read_access.is_none() && edge.http.trusted_proxies.is_empty());
 }
 
 #[test]

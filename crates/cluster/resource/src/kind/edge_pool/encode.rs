@@ -111,7 +111,7 @@ pub fn validate_edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<Field
             proxies: proxies.into_iter().collect(),
             http: HttpSettings {
                 trusted_proxies: forwarders.into_iter().collect(),
-                read_access: spec.has_read_access(),
+                read_access: spec.http.as_ref().and_then(|http| http.read_access),
             },
             listeners,
             authentication_id: id?.map(Into::into),

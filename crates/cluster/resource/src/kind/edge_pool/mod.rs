@@ -162,7 +162,7 @@ pub struct EdgePoolSpec {
 impl EdgePoolSpec {
     /// Returns true if the pool's nodes need the right to read tenants' mail history.
     pub fn has_read_access(&self) -> bool {
-        self.http.as_ref().is_some_and(|http| http.read_access)
+        (self.http.as_ref()).is_some_and(|http| http.read_access == Some(true))
     }
 
     /// Returns true if the Service preserves client source addresses.
@@ -274,8 +274,10 @@ pub struct HttpSpec {
     /// Lets clients look up and cancel their tenant's messages and manage its suppression list.
     /// The nodes' certificate then carries the right to do so for any tenant, so prefer a pool that
     /// the internet cannot reach. Without Kubernetes, issue that certificate with
-    /// `postroad pki issue --role edge --read-access`.
-    pub read_access: bool,
+    /// `postroad pki issue --role edge --read-access`. Under `postroad up`, the default is true.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "kube", schemars(extend("default" = false)))]
+    pub read_access: Option<bool>,
 }
 
 /// A port that mail is accepted on.
