@@ -46,6 +46,15 @@ spec:
           spec:
             description: An application that logs in to send mail, and what it may send.
             properties:
+              access:
+                description: |-
+                  What the account may do through the HTTP API besides sending, if the EdgePool has
+                  `http.readAccess`. Absent: `Tenant`.
+                enum:
+                - Tenant
+                - OwnMail
+                - SendOnly
+                type: string
               apiKeyHashes:
                 description: |-
                   Hashes of API keys for the HTTP APIs, from `postroad account key`. They are valid in

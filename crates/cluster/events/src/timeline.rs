@@ -11,7 +11,7 @@ use proto::v1::{ItemSummary, ShowResponse, Verdict};
 use serde_json::{Value, json};
 
 use crate::text::{format_duration, format_event_detail, format_reply, format_time, non_empty_or};
-use crate::{Event, EventFilter, EventKind, EventLabels, SendOptionsJson, queued};
+use crate::{Event, EventDetail, EventFilter, EventKind, EventLabels, SendOptionsJson, queued};
 
 /// Tells the sender of a message why [`Timeline::other_tenants`] is set.
 pub const OTHER_TENANTS_NOTE: &str = "recipients in another tenant's domain are not shown and \
@@ -29,6 +29,9 @@ pub struct Timeline {
     pub send_at_ms: u64,
     /// The return path as the client gave it. Empty unless it was rewritten.
     pub original_sender: Arc<str>,
+    /// The account or network that sent the message. Empty if it is unknown, and for mail from
+    /// outside the tenant.
+    pub principal: Arc<str>,
     /// The time of the queue's state, in ms since the Unix epoch.
     now_ms: u64,
     /// Gap events, which mark spans of missing history that may hide events of this message.
@@ -81,6 +84,11 @@ impl Timeline {
         let send_at_ms = events.first().map_or(0, |event| event.send_at_ms);
         let mut senders = events.iter().map(|event| &event.original_sender);
         let original_sender = senders.find(|it| !it.is_empty()).cloned();
+        let mut principals = events.iter().filter_map(|event| match &event.detail {
+            EventDetail::AcceptanceDetails(it) => Some(&it.principal),
+            _ => event.principal.as_ref(),
+        });
+        let principal = principals.find(|it| !it.is_empty()).cloned();
         for event in events {
             let key = (event.item, event.recipient.to_string());
             let recipient = recipients.entry(key).or_default();
@@ -93,6 +101,7 @@ impl Timeline {
             labels,
             send_at_ms,
             original_sender: original_sender.unwrap_or_default(),
+            principal: principal.unwrap_or_default(),
             now_ms: 0,
             gaps,
             truncated,
@@ -109,6 +118,9 @@ impl Timeline {
     ) -> Timeline {
         self.now_ms = now_ms;
         self.other_tenants |= response.other_tenants;
+        if let (Some(origin), "") = (&response.origin, &*self.principal) {
+            self.principal = origin.principal.as_str().into();
+        }
         let labels = EventLabels::from_wire(response.labels.as_ref());
         for recipient in &response.recipients {
             let Some(item) = response

@@ -14,7 +14,7 @@ use crate::addresses::AddressPattern;
 use crate::decode::{DecodeError, decode_protobuf_body, zero_as_none};
 use crate::document::{AccountBody, DocumentKey, DocumentKind};
 use crate::kind::submission_account::encode::parse_api_key_hash;
-use crate::kind::{DEFAULT_MAIL_CLASS, SubmissionAccountSpec};
+use crate::kind::{AccountAccess, DEFAULT_MAIL_CLASS, SubmissionAccountSpec};
 use crate::release::Additions;
 use crate::validate::{parse_dns_label, parse_trusted_networks};
 use crate::wildcard::DomainDeclarationIndex;
@@ -58,7 +58,7 @@ pub struct Account {
 impl Account {
     /// Decodes an account. It may send from no domain until the catalog adds the declarations.
     pub(crate) fn decode(key: &DocumentKey, body: &[u8]) -> Result<Account, DecodeError> {
-        let body: AccountBody = decode_protobuf_body(body)?;
+        let body = decode_protobuf_body::<AccountBody>(body)?.with_all_credentials();
         let tag = AccountTag::new(&key.namespace, &key.name);
         let limits = body.limits.unwrap_or_default();
         Ok(Account {
@@ -100,6 +100,11 @@ impl Account {
             api_keys: Vec::new(),
             ..self.clone()
         })
+    }
+
+    /// Returns what the account may do through the HTTP API besides sending.
+    pub fn access(&self) -> AccountAccess {
+        (self.additions.get()).map_or_else(AccountAccess::default, |spec| spec.access)
     }
 
     /// Returns true if the account's senders cover `address` and its tenant declares that domain

@@ -326,3 +326,74 @@ fn only_an_explicit_setting_turns_read_access_off() {
         up.stop().unwrap();
     }
 }
+
+#[test]
+fn an_account_reaches_only_what_its_access_allows() {
+    let sink = SmtpServer::start();
+    let relay = ApiRelay::new(sink.port(), sink.port());
+    let (dir, blog) = (relay.env.resource_dir(), "blog-in.example");
+    let inbound = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
+         metadata: {{name: in, namespace: blog}}\nspec: {{domain: {blog}, inbound: {{}}}}\n"
+    );
+    relay.env.write_resource_file("blog", &inbound);
+    let new_key = |line: &str| {
+        let mut arguments = Vec::from_iter(line.split(' '));
+        arguments.extend(["-n", "shop", "-o", "json", "-f", dir.to_str().unwrap()]);
+        let made: Value = serde_json::from_str(&relay.env.run(&arguments).unwrap()).unwrap();
+        made["api_key"].as_str().unwrap().to_owned()
+    };
+    new_key("account add own --sender shop.example --api-key");
+    let own = new_key("account key own");
+    let sender = new_key("account add sender --sender shop.example --api-key --access send-only");
+    let tenant = key_of("shop").expose().to_owned();
+    let up = relay.start();
+
+    let ask = |key: &str, target: &str, body: &str| {
+        let headers = format!("Authorization: Bearer {key}\r\nIdempotency-Key: same\r\n");
+        call(&relay.address, target, &headers, body)
+    };
+    // The accounts use one idempotency key for different messages.
+    let tomorrow = jiff::Timestamp::now() + Duration::from_secs(86_400);
+    let [of_own, of_sender, of_tenant] = [&own, &sender, &tenant].map(|key| {
+        let message = json!({"from": "app@shop.example", "to": "a@example.com", "text": key,
+                             "send_at": tomorrow.to_string()});
+        let (status, body) = ask(key, "POST /v1/messages", &message.to_string());
+        assert_eq!((status, &body["duplicate"]), (202, &json!(false)), "{body}");
+        format!("/v1/messages/{}", body["id"].as_str().unwrap())
+    });
+    let entry = "/v1/suppressions/b@example.com";
+    for (key, method, path, expected) in [
+        (&own, "GET", &*of_own, 200),
+        (&own, "GET", &of_tenant, 404),
+        (&own, "DELETE", &of_sender, 404),
+        (&sender, "GET", &of_sender, 403),
+        (&sender, "DELETE", &of_sender, 403),
+        (&sender, "PUT", entry, 403),
+        (&tenant, "PUT", entry, 200),
+        (&own, "GET", "/v1/suppressions", 403),
+        (&own, "GET", entry, 403),
+        (&own, "PUT", "/v1/suppressions/*@example.com", 403),
+        (&own, "DELETE", entry, 403),
+        (&own, "DELETE", &of_own, 200),
+        (&own, "GET", &of_own, 200),
+        (&tenant, "DELETE", &of_sender, 200),
+    ] {
+        let (status, body) = ask(key, &format!("{method} {path}"), "");
+        assert_eq!(status, expected, "{method} {path}: {body}");
+    }
+
+    // The message belongs to the tenant of its first recipient.
+    let message = json!({"from": "app@shop.example", "to": [format!("a@{blog}"), "a@example.com"],
+                         "text": "Hello"});
+    let header = format!("Authorization: Bearer {own}\r\n");
+    let (_, sent) = call(
+        &relay.address,
+        "POST /v1/messages",
+        &header,
+        &message.to_string(),
+    );
+    let target = format!("GET /v1/messages/{}", sent["id"].as_str().unwrap());
+    wait_until(|| statuses(&ask(&own, &target, "").1) == ["delivered"]);
+    up.stop().unwrap();
+}

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgAction, Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand, ValueEnum};
 
 use crate::{DEFAULT_DATA_DIR, Output};
 
@@ -37,6 +37,27 @@ pub struct AccountWait {
     pub seconds: u64,
 }
 
+/// The values of `--access`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Access {
+    /// Look up and cancel all mail of the namespace, and manage its suppression list
+    Tenant,
+    /// Look up and cancel the mail that the account has sent
+    OwnMail,
+    /// Only send
+    SendOnly,
+}
+
+impl From<Access> for resource::AccountAccess {
+    fn from(flag: Access) -> resource::AccountAccess {
+        match flag {
+            Access::Tenant => resource::AccountAccess::Tenant,
+            Access::OwnMail => resource::AccountAccess::OwnMail,
+            Access::SendOnly => resource::AccountAccess::SendOnly,
+        }
+    }
+}
+
 /// `postroad account add`.
 #[derive(Debug, Args)]
 pub struct AccountAdd {
@@ -65,6 +86,10 @@ pub struct AccountAdd {
     /// Generate an API key for the HTTP APIs instead of a password
     #[arg(long, conflicts_with = "password_stdin")]
     pub api_key: bool,
+    /// What the account may do through the HTTP API besides sending. Nodes of earlier releases
+    /// support only tenant
+    #[arg(long, value_enum, default_value = "own-mail")]
+    pub access: Access,
     /// Relay address to show in the printed SMTP settings
     #[arg(
         long,

@@ -42,7 +42,8 @@ mod up;
 mod value;
 
 pub use account::{
-    AccountAdd, AccountCommand, AccountKey, AccountList, AccountNamed, AccountPassword, Login,
+    Access, AccountAdd, AccountCommand, AccountKey, AccountList, AccountNamed, AccountPassword,
+    Login,
 };
 pub use admin::{
     Action, Check, Connection, DomainRecords, List, MembersCommand, MembersList, MembersRemove,

@@ -67,6 +67,9 @@ fn draw_accounts(draft: &mut Draft, tenant: &str, senders: Value) {
     if draft.has(tenant, "appClass", 30) {
         app["class"] = json!("bulk");
     }
+    if let Some(mut dice) = draft.part(tenant, "appAccess", 30) {
+        app["access"] = json!(dice.pick(&["OwnMail", "OwnMail", "SendOnly"]));
+    }
     draft.add("SubmissionAccount", tenant, "app", app);
     let mut forms = json!({
         "secretName": format!("{tenant}-forms"),

@@ -61,12 +61,26 @@ impl Run<'_> {
         self.stop_by_command("drop", mark)
     }
 
+    /// Returns whether the `access` of a tenant's account `app` covers the mail of a client.
+    fn may_app_see(&self, tenant: &str, client: &Client) -> bool {
+        let mut accounts = self.record.configs[self.version()].all("SubmissionAccount");
+        let app = accounts.find(|it| (it.tenant(), it.name()) == (tenant, "app"));
+        match app.map_or("", |it| text(it.get("access"))) {
+            "SendOnly" => false,
+            "OwnMail" => {
+                matches!(client, Client::Account { tenant: own, name: "app" } if *own == tenant)
+            }
+            _ => true,
+        }
+    }
+
     pub(super) fn cancel(&mut self, mark: &str, tenant: &'static str) -> Result<()> {
         let (Some(id), Some(submission)) = (self.queue_id(mark), self.record.submission(mark))
         else {
             return Ok(());
         };
         let is_owner = submission.mail.client.tenant() == Some(tenant);
+        let may_see = self.may_app_see(tenant, &submission.mail.client);
         let key = text(&self.relay.keys(tenant, "app")["api_key"]);
         let ask = |method| {
             let request = Request::new(method, &format!("/v1/messages/{id}")).with_key(key);
@@ -90,6 +104,10 @@ impl Run<'_> {
                 &[mark],
                 format!("{tenant} got {}", look_up.body),
             );
+        }
+        if !may_see && (look_up.is_success() || cancellation.is_success()) {
+            let detail = format!("a restricted account of {tenant} got {}", look_up.body);
+            self.find(Rule::NoEffect, "account-access", &[mark], detail);
         }
         self.record.removed.insert(mark.to_owned());
         if !cancellation.is_success() {

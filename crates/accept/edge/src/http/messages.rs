@@ -155,6 +155,7 @@ async fn find(queue: &TenantQueue<'_>, id: Ulid) -> Result<Timeline, ApiError> {
     }
     match found {
         Ok(timeline) if timeline.is_empty() && !timeline.other_tenants => Err(not_found(id)),
+        Ok(timeline) if !queue.may_see_mail_of(&timeline.principal) => Err(not_found(id)),
         Ok(timeline) => Ok(timeline),
         Err(CallError::Declined { text }) => {
             let text = format!("message {id} is not in the queue, and {text}");
@@ -175,7 +176,8 @@ async fn trace(queue: &TenantQueue<'_>, id: Ulid) -> Result<Timeline, CallError>
 fn not_found(id: Ulid) -> ApiError {
     let text = format!(
         "message {id} is in neither the queue nor the history of this tenant; mail to another \
-         tenant's domain is in that tenant's history"
+         tenant's domain is in that tenant's history, and an account with access OwnMail sees only \
+         the mail that it has sent"
     );
     ApiError::new(ErrorKind::NotFound, text)
 }

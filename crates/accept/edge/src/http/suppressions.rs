@@ -80,6 +80,7 @@ pub(super) async fn delete(
 }
 
 async fn open(queue: &TenantQueue<'_>) -> Result<SuppressionTable, ApiError> {
+    queue.check_suppression_access()?;
     let table = SuppressionTable::open(&queue.client).await;
     table.map_err(read_error)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind};
 use bytes::Bytes;
 use http::Response;
+use resource::AccountAccess;
 use rpc::{CallError, QueueClient};
 
 use super::response::ResponseBody;
@@ -26,6 +27,8 @@ pub(super) struct TenantQueue<'a> {
     pub tenant: &'a str,
     /// Who is recorded as the author of a change.
     pub actor: &'a str,
+    /// Whether the client may see only the mail that it has sent.
+    is_own_mail_only: bool,
 }
 
 impl<'a> TenantQueue<'a> {
@@ -43,7 +46,14 @@ impl<'a> TenantQueue<'a> {
         }
         let limited = node.appender.queue.for_tenant(tenant);
         let account = client.account.as_deref();
+        let access = account.map(|account| account.access());
+        if access == Some(AccountAccess::SendOnly) {
+            let text = "this account only sends mail; to look up or cancel its messages, set \
+                 access to OwnMail in its SubmissionAccount";
+            return Err(ApiError::new(ErrorKind::Forbidden, text));
+        }
         Ok(TenantQueue {
+            is_own_mail_only: access == Some(AccountAccess::OwnMail),
             state,
             requester: client,
             client: limited.map_err(|error| ApiError::new(ErrorKind::Forbidden, error))?,
@@ -91,6 +101,23 @@ impl<'a> TenantQueue<'a> {
         render: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         waits::run_on_worker(self.state, self.requester, render).await
+    }
+
+    /// Returns whether the client may see a message of its tenant that `principal` sent.
+    pub fn may_see_mail_of(&self, principal: &str) -> bool {
+        // User names ignore case.
+        !self.is_own_mail_only || principal.to_lowercase() == self.actor.to_lowercase()
+    }
+
+    /// Fails unless the client may use the suppression list. Every entry stops the mail of all the
+    /// tenant's accounts, and tells what became of another account's mail.
+    pub fn check_suppression_access(&self) -> Result<(), ApiError> {
+        if !self.is_own_mail_only {
+            return Ok(());
+        }
+        let text = "this account sees only its own mail, and the suppression list is that of the \
+             whole namespace; to use it, set access to Tenant in the SubmissionAccount";
+        Err(ApiError::new(ErrorKind::Forbidden, text))
     }
 }
 

@@ -36,6 +36,22 @@ pub struct AccountFileDirectory {
     _lock: Option<File>,
 }
 
+fn decode_account(document: &Document) -> Option<AccountBody> {
+    Some(
+        AccountBody::decode(&*document.body)
+            .ok()?
+            .with_all_credentials(),
+    )
+}
+
+fn other_bodies<'a>(
+    documents: &'a [Document],
+    key: &'a DocumentKey,
+) -> impl Iterator<Item = (&'a DocumentKey, &'a [u8])> {
+    let others = documents.iter().filter(move |one| one.key != *key);
+    others.map(|one| (&one.key, &*one.body))
+}
+
 impl AccountFileDirectory {
     /// Reads and compiles the directory.
     ///
@@ -85,7 +101,7 @@ impl AccountFileDirectory {
     pub fn accounts(&self) -> impl Iterator<Item = (&DocumentKey, AccountBody)> {
         let documents = self.compiled.documents.iter();
         let accounts = documents.filter(|one| one.key.kind == DocumentKind::SubmissionAccount);
-        accounts.filter_map(|one| Some((&one.key, AccountBody::decode(&*one.body).ok()?)))
+        accounts.filter_map(|one| Some((&one.key, decode_account(one)?)))
     }
 
     /// Returns the account with this key.
@@ -163,19 +179,11 @@ impl AccountFileDirectory {
         change: &YamlEdit<'_>,
         wanted: Option<&AccountBody>,
     ) -> Result<PathBuf, Failure> {
-        let mut expected = self.compiled.documents.clone();
-        match wanted {
-            None => expected.retain(|one| one.key != *key),
-            Some(wanted) => {
-                for one in expected.iter_mut().filter(|one| one.key == *key) {
-                    one.body = wanted.encode_to_vec().into();
-                }
-            }
-        }
         // Only the contents count: the first or last API key also changes the required level.
         let is_expected = |documents: &[Document]| {
-            let found = documents.iter().map(|one| (&one.key, &one.body));
-            found.eq(expected.iter().map(|one| (&one.key, &one.body)))
+            let account = documents.iter().find(|one| one.key == *key);
+            account.and_then(decode_account).as_ref() == wanted
+                && other_bodies(documents, key).eq(other_bodies(&self.compiled.documents, key))
         };
         for (n, (name, text)) in self.texts.iter().enumerate() {
             if let Some(changed) = edit_account_yaml(text, key, change) {

@@ -18,7 +18,7 @@ use std::path::Path;
 
 use resource::document::AccountBody;
 use resource::encode::{self, AccountSecret, ResourceId};
-use resource::{DocumentKey, DocumentKind, SubmissionAccountSpec};
+use resource::{AccountAccess, DocumentKey, DocumentKind, SubmissionAccountSpec};
 use sasl::{ScramVerifier, Secret};
 use serde_json::{Value, json};
 use settings::{AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output};
@@ -104,6 +104,7 @@ async fn create_account(
         username: settings.username.as_deref(),
         senders: &settings.sender,
         credential,
+        access: settings.access.into(),
     };
     let Some(dir) = &settings.files else {
         validate_account(settings)?;
@@ -139,7 +140,22 @@ async fn create_account(
     let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;
     print_result(settings.output, &rollout, &file, name, handout);
     eprintln!("\n{}", self_signed_certificate_warning(&settings.data));
-    rollout.into_result()
+    rollout
+        .into_result()
+        .map_err(|failure| explain_unknown_access(failure, &file))
+}
+
+/// Adds the remedy if a running node of an earlier release has refused a new account's file.
+fn explain_unknown_access(failure: Failure, file: &Path) -> Failure {
+    match failure {
+        Failure::Failed(text) if text.contains("spec.access") => Failure::Failed(format!(
+            "{text}\nThat node runs an earlier release, which cannot restrict accounts. Upgrade it, \
+             or remove the line `access` from {} to give the account access to all mail of its \
+             namespace, as `--access tenant` does",
+            file.display()
+        )),
+        other => other,
+    }
 }
 
 /// Returns a warning that, once an account exists, `postroad up` offers STARTTLS with a self-signed
@@ -176,6 +192,7 @@ pub(super) fn build_initial_account(name: &str, domain: &str) -> InitialAccount 
         username: None,
         senders: &senders,
         credential: Credential::Verifier(&verifier),
+        access: AccountAccess::OwnMail,
     };
     let client_settings = ClientSettings {
         server: DEFAULT_UP_ADDRESS,

@@ -1,6 +1,7 @@
 //! Generates and edits an account's YAML while preserving the rest of the user's file. The file may
 //! use an unsupported layout, so `directory.rs` verifies each edit by compiling the result.
 
+use resource::AccountAccess;
 use serde_json::{Value, json};
 
 const API_KEY_HASHES_FIELD: &str = "apiKeyHashes";
@@ -12,6 +13,7 @@ pub struct NewAccount<'a> {
     pub username: Option<&'a str>,
     pub senders: &'a [String],
     pub credential: Credential<'a>,
+    pub access: AccountAccess,
 }
 
 /// The stored form of a new account's credential.
@@ -47,12 +49,19 @@ impl NewAccount<'_> {
             Credential::Verifier(_) => "The password cannot be recovered from its verifier.",
             Credential::ApiKeyHash(_) => "The API key cannot be recovered from its hash.",
         };
+        let access = match self.access {
+            AccountAccess::Tenant => String::new(),
+            access => format!(
+                "  # Nodes of earlier releases refuse `access`. Without it, an API key reaches all \
+                 mail of the namespace.\n  access: {access:?}\n"
+            ),
+        };
         let (field, entry) = self.credential.field_and_entry();
         format!(
             "# Created by `postroad account add`. \
              {note}\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: \
-             {{name: {}, namespace: {}}}\nspec:\n{username}  senders: [{}]\n  state: Active\n  \
-             {field}:\n    - {entry}\n",
+             {{name: {}, namespace: {}}}\nspec:\n{username}  senders: [{}]\n{access}  \
+             state: Active\n  {field}:\n    - {entry}\n",
             json!(self.name),
             json!(self.namespace),
             senders.join(", "),
@@ -65,6 +74,9 @@ impl NewAccount<'_> {
         let mut spec = json!({ "senders": self.senders, "state": "Active", field: [entry] });
         if let Some(username) = self.username {
             spec["username"] = username.into();
+        }
+        if !self.access.is_unrestricted() {
+            spec["access"] = json!(self.access);
         }
         json!({ "apiVersion": "postroad.dev/v1alpha1", "kind": "SubmissionAccount",
                 "metadata": { "name": self.name, "namespace": self.namespace }, "spec": spec })

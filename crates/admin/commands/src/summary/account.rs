@@ -1,6 +1,6 @@
 //! Describes accounts. Password verifiers and API key hashes are never shown.
 
-use resource::Account;
+use resource::{Account, AccountAccess};
 use sasl::api_key::ApiKeyHash;
 use serde_json::{Value, json};
 
@@ -23,6 +23,14 @@ fn describe_senders(account: &Account) -> String {
     senders
 }
 
+fn describe_access(account: &Account) -> &'static str {
+    match account.access() {
+        AccountAccess::Tenant => "",
+        AccountAccess::OwnMail => "; it sees only its own mail",
+        AccountAccess::SendOnly => "; it only sends",
+    }
+}
+
 fn lacks_credentials(account: &Account) -> bool {
     account.verifiers.is_empty() && account.api_keys.is_empty()
 }
@@ -36,11 +44,12 @@ pub fn describe_account(account: &Account) -> String {
     };
     let (senders, keys) = (describe_senders(account), api_key_fingerprints(account));
     format!(
-        "{} may log in and send as {senders} (tenant {}, class {}{}){caveat}",
+        "{} may log in and send as {senders} (tenant {}, class {}{}){}{caveat}",
         account.username,
         account.tenant,
         account.class,
-        describe_api_keys(&keys)
+        describe_api_keys(&keys),
+        describe_access(account)
     )
 }
 
@@ -65,7 +74,7 @@ pub fn account_json(account: &Account) -> Value {
         "username": &*account.username, "senders": to_strings(account.sender_patterns()),
         "suspended": account.suspended, "passwords": account.verifiers.len(),
         "api_keys": api_key_fingerprints(account), "send_on_behalf": account.send_on_behalf,
-        "networks": to_strings(&account.networks),
+        "networks": to_strings(&account.networks), "access": account.access(),
     })
 }
 

@@ -437,9 +437,32 @@ pub struct AccountBody {
     /// The account may send with a From in a domain that the relay does not know.
     #[prost(bool, tag = "10")]
     pub send_on_behalf: bool,
+    /// Takes the place of `service_account` if the account's `access` is restricted.
+    #[prost(string, tag = "11")]
+    pub restricted_service_account: String,
+    /// Takes the place of `api_keys` if the account's `access` is restricted.
+    #[prost(string, repeated, tag = "12")]
+    pub restricted_api_keys: Vec<String>,
     /// The resource's [`crate::Additions`] as JSON, or empty if it sets none.
     #[prost(string, tag = "100")]
     pub additions: String,
+}
+
+impl AccountBody {
+    /// Moves the credentials that work with HTTP to where older edge nodes do not find them. Those
+    /// nodes ignore `access`, and would serve the account with full rights.
+    pub(crate) fn hide_http_credentials(&mut self) {
+        self.restricted_service_account = std::mem::take(&mut self.service_account);
+        self.restricted_api_keys = std::mem::take(&mut self.api_keys);
+    }
+
+    /// Returns the body with all credentials in `service_account` and `api_keys`. Never store it.
+    #[must_use]
+    pub fn with_all_credentials(mut self) -> AccountBody {
+        self.service_account += &std::mem::take(&mut self.restricted_service_account);
+        self.api_keys.append(&mut self.restricted_api_keys);
+        self
+    }
 }
 
 /// The issuer of ServiceAccount tokens.

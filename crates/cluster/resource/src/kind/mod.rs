@@ -101,7 +101,9 @@ pub use smart_host::{
 };
 #[cfg(feature = "kube")]
 pub use submission_account::SubmissionAccount;
-pub use submission_account::{AccountState, SubmissionAccountSpec, SubmissionAccountStatus};
+pub use submission_account::{
+    AccountAccess, AccountState, SubmissionAccountSpec, SubmissionAccountStatus,
+};
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,7 @@ use super::{Handling, Release};
 pub(super) const FIELDS: &[(Release, Handling, &str)] = &[
     (Four, Nodes, "RelayCluster.pacing.sendAheadExceptions"),
     (Four, Nodes, "RelayCluster.queueLimits"),
+    (Four, Nodes, "SubmissionAccount.access"),
 
     (Three, Operator, "DeliveryPool.autoscaling"),
     (Three, Nodes, "DeliveryPool.serves"),

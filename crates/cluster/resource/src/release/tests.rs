@@ -107,9 +107,9 @@ fn a_path_finds_and_removes_fields_and_values() {
     }
 }
 
-/// The tags of release 3, and 100 for the additions.
+/// The tags of release 3, those of later credentials, and 100 for the additions.
 const FROZEN_TAGS: &str = "
-    AccountBody 1 2 3 4 5 6 7 8 9 10 100
+    AccountBody 1 2 3 4 5 6 7 8 9 10 11 12 100
     AdditionsBody 100
     AddressTableBody 1 2 3 4
     AliasesBody 1

@@ -492,3 +492,38 @@ fn username_can_move_between_accounts_but_stays_unique() {
     );
     assert!(logs_in(&node, "one", "b") && logs_in(&node, "two", "a"));
 }
+
+#[test]
+fn older_edges_find_no_http_credential_of_a_restricted_account() {
+    use prost::Message;
+    use resource::AccountAccess::{OwnMail, SendOnly, Tenant};
+    use sasl::api_key::{AccountTag, ApiKey, RANDOM_BYTES};
+
+    let hash = ApiKey::generate(AccountTag::new("shop", "ann"), [7; RANDOM_BYTES]).to_hash();
+    for (access, level) in [(Tenant, 6), (OwnMail, 7), (SendOnly, 7)] {
+        let spec = SubmissionAccountSpec {
+            senders: vec!["shop.example".into()],
+            api_key_hashes: Some(vec![hash.to_string()]),
+            service_account_name: Some("web".into()),
+            access,
+            ..Default::default()
+        };
+        let id = ResourceId {
+            namespace: "shop",
+            name: "ann",
+            generation: 0,
+        };
+        let document = encode_submission_account(id, &spec, &AccountSecret::default()).unwrap();
+        assert_eq!(document.requirement.unwrap().feature_level, level);
+        let body = resource::document::AccountBody::decode(&*document.body).unwrap();
+        let is_hidden = [body.api_keys.is_empty(), body.service_account.is_empty()];
+        assert_eq!(is_hidden, [access != Tenant; 2]);
+
+        let mut store = ConfigDocumentStore::default();
+        assert_eq!(store.apply_changes([(document.key, document.body)], []), []);
+        let catalog = store.build_catalog(&Catalog::default());
+        let by_token = catalog.account_by_service_account("shop", "web").unwrap();
+        let by_key = &catalog.api_key_logins(hash.account())[0];
+        assert_eq!([by_token.access(), by_key.access()], [access; 2]);
+    }
+}

@@ -46,7 +46,8 @@ fn redacted_body_for_tenant(document: &Document, tenant: &str) -> Option<Bytes> 
     match document.key.parse::<DocumentKey>().ok()?.kind {
         DocumentKind::RelayDomain => Some(document.body.clone()),
         DocumentKind::SubmissionAccount => {
-            let mut account = AccountBody::decode(&document.body[..]).ok()?;
+            let account = AccountBody::decode(&document.body[..]).ok()?;
+            let mut account = account.with_all_credentials();
             account.verifiers.clear();
             account.api_keys.clear();
             Some(account.encode_to_vec().into())

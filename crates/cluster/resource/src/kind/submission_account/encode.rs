@@ -127,7 +127,7 @@ pub fn encode_submission_account(
         None => &written,
     };
     let document = username.map(|username| {
-        let body = AccountBody {
+        let mut body = AccountBody {
             username,
             verifiers: verifiers.iter().map(ToString::to_string).collect(),
             api_keys: api_keys.iter().map(ToString::to_string).collect(),
@@ -140,6 +140,9 @@ pub fn encode_submission_account(
             service_account: spec.service_account_name.clone().unwrap_or_default(),
             ..AccountBody::default()
         };
+        if !spec.access.is_unrestricted() {
+            body.hide_http_credentials();
+        }
         let kind = DocumentKind::SubmissionAccount;
         let mut document =
             Document::for_resource(kind, resource_id, DocumentAudience::Edge, spec, &body);

@@ -130,6 +130,30 @@ pub struct SubmissionAccountSpec {
     pub limits: HourlyLimits,
     /// Whether the account may log in.
     pub state: AccountState,
+    /// What the account may do through the HTTP API besides sending, if the EdgePool has
+    /// `http.readAccess`. Absent: `Tenant`.
+    #[serde(skip_serializing_if = "AccountAccess::is_unrestricted")]
+    pub access: AccountAccess,
+}
+
+/// What an account may do through the HTTP API besides sending.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
+pub enum AccountAccess {
+    /// Look up and cancel all mail of its namespace, and manage the namespace's suppression list.
+    #[default]
+    Tenant,
+    /// Look up and cancel the mail that it has sent.
+    OwnMail,
+    /// Nothing.
+    SendOnly,
+}
+
+impl AccountAccess {
+    /// Returns true for the access that accounts of earlier releases have.
+    pub fn is_unrestricted(&self) -> bool {
+        *self == AccountAccess::Tenant
+    }
 }
 
 /// Whether an account may log in.

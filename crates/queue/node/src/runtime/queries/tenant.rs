@@ -198,10 +198,17 @@ fn show(
     let message = parse_message_id(&request.message)
         .ok()
         .and_then(|id| rows.messages().get(&id));
-    if message.is_none_or(|message| *message.tenant != *tenant)
+    if (message.as_ref()).is_none_or(|message| *message.tenant != *tenant)
         && let Some(origin) = &mut found.origin
     {
-        origin.principal.clear();
+        // The tenant's own items have a principal if the tenant sent the message.
+        let own_principal = found.items.iter().find_map(|one| {
+            let item = rows
+                .items()
+                .get(&item_id_from_wire(one.item.clone()).ok()?)?;
+            Some(item.principal(message.as_ref()?).to_owned()).filter(|name| !name.is_empty())
+        });
+        origin.principal = own_principal.unwrap_or_default();
         origin.tag.clear();
         origin.meta.clear();
     }
