@@ -84,7 +84,9 @@ spec:
                 - message: maxReplicas must be at least minReplicas, which is 2 by default
                   rule: self.maxReplicas >= self.minReplicas
               blockLists:
-                description: DNS block lists (RFC 5782) in which clients that may not relay are looked up.
+                description: |-
+                  DNS block lists (RFC 5782) in which clients are looked up that may not relay, or that send
+                  to another tenant.
                 items:
                   description: A DNS block list of client addresses (RFC 5782).
                   properties:

@@ -39,6 +39,7 @@ mod local;
 mod milters;
 mod null_sender;
 mod options;
+mod other_tenants;
 mod outcome;
 mod owner;
 mod reservation;
@@ -103,6 +104,8 @@ pub(crate) struct MailTransaction {
     failed_part: RefusedPart,
     /// The client may relay.
     is_submission: bool,
+    /// The client may relay, but sends to another tenant, for which its mail is inbound.
+    reaches_other_tenant: bool,
     /// The client may relay with this return path, so it is not forged.
     owns_return_path: bool,
     /// The combined DMARC verification modes (off, report or enforce) of the recipients' domains.
@@ -177,6 +180,11 @@ impl MailClient {
 }
 
 impl MailTransaction {
+    /// Returns whether the message is inbound mail for at least one of its recipients.
+    fn is_inbound(&self) -> bool {
+        !self.is_submission || self.reaches_other_tenant
+    }
+
     /// Returns the domain of the return path, or `None` for the null sender.
     fn sender_domain(&self) -> Option<message::Destination> {
         Some(self.return_path.as_ref()?.mailbox()?.destination())

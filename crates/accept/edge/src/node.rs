@@ -80,6 +80,15 @@ impl EdgeNodeState {
         self.read_settings(|settings| milters::applicable_milters(&settings.milters, submitted))
     }
 
+    /// Returns whether a milter may get the content of mail from a client that may relay.
+    pub fn may_filter_submitted_mail(&self) -> bool {
+        let may_be_inbound =
+            (self.catalog.borrow().as_ref()).is_some_and(|it| it.has_several_tenants());
+        let applies =
+            |milter: &resource::MilterSettings| may_be_inbound || milter.mail.applies_to_mail(true);
+        self.read_settings(|settings| settings.milters.iter().any(applies))
+    }
+
     /// Returns where client addresses come from: the node's own setting, else the EdgePool's, else
     /// the TCP connection.
     pub fn address_source(&self) -> ClientAddressSource {

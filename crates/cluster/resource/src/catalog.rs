@@ -26,7 +26,7 @@ use crate::rewriting::RewritingIndex;
 use crate::route::{RemovedDomainRoute, RemovedSenderDomain, SmartHost};
 use crate::sink::{WebhookSecrets, WebhookSettings};
 use crate::target::Target;
-use crate::tenancy::{MessageAcceptance, RemovedDomainTimes};
+use crate::tenancy::{MessageAcceptance, RemovedDomainTimes, TenantBorders};
 use crate::token_issuer::TokenIssuer;
 use crate::unsubscribe::UnsubscribeIndex;
 use crate::wildcard::{DomainDeclarationIndex, owner_candidate_names, pattern_covers_domain};
@@ -87,6 +87,7 @@ pub struct Catalog {
     /// are keyed by that declared name, which may be a wildcard.
     pub(crate) declarations: Arc<DomainDeclarationIndex>,
     pub(crate) removed: RemovedDomainTimes,
+    pub(crate) borders: TenantBorders,
     /// Submission accounts.
     pub(crate) accounts: AccountIndex,
     pub(crate) token_issuer: Option<TokenIssuer>,
@@ -480,13 +481,6 @@ impl Catalog {
     pub fn api_key_logins(&self, account: AccountTag) -> &[Arc<Account>] {
         let logins = self.accounts.by_api_key.get(&account);
         logins.map_or(&[], Vec::as_slice)
-    }
-
-    /// Returns whether the declared domains belong to more than one tenant.
-    pub fn has_several_tenants(&self) -> bool {
-        let mut tenants = self.domains.values().map(|domain| &domain.tenant);
-        let first = tenants.next();
-        tenants.any(|tenant| Some(tenant) != first)
     }
 
     /// Returns how many tenants have an outbound domain whose mail the nodes of `pool` can get.

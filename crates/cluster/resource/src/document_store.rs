@@ -18,6 +18,7 @@ use crate::route::{RemovedDomainRoute, RemovedSenderDomain};
 use crate::seal::SealedSecret;
 use crate::sink::WebhookSettings;
 use crate::target::namespaced_secret_name;
+use crate::tenancy::TenantBorders;
 use crate::token_issuer::{self, TokenIssuer};
 use crate::wildcard::{DomainDeclaration, DomainDeclarationIndex, MATCH_ALL_WILDCARD};
 
@@ -311,6 +312,7 @@ impl ConfigDocumentStore {
             self.add_retired_domain(&mut catalog, former, *since_ms);
         }
         index_allowed_senders(&mut catalog);
+        catalog.borders = TenantBorders::of(&catalog);
         catalog
     }
 

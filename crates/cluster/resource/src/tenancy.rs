@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::catalog::Catalog;
+
 /// Details of a message's acceptance that decide which keys may sign it.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageAcceptance<'a> {
@@ -31,5 +33,47 @@ impl RemovedDomainTimes {
     pub fn removal_times_by_tenant(&self, domain: &str) -> impl Iterator<Item = (&str, u64)> {
         let all = self.0.get(domain).into_iter().flatten();
         all.map(|(tenant, at_ms)| (&**tenant, *at_ms))
+    }
+}
+
+/// The ways in which mail can pass from one tenant to another. Edge nodes ask for every message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TenantBorders {
+    has_several_tenants: bool,
+    has_foreign_archives: bool,
+}
+
+impl TenantBorders {
+    pub fn of(catalog: &Catalog) -> TenantBorders {
+        let domains = catalog.domains.values().map(|it| &it.tenant);
+        let accounts = catalog.accounts.by_username.values().map(|it| &it.tenant);
+        let mut tenants = domains.chain(accounts);
+        let first = tenants.next();
+        let has_several_tenants = tenants.any(|other| Some(other) != first);
+        let may_be_foreign = |rules: &crate::SenderRules| {
+            rules.archive.as_ref().is_some_and(|archive| {
+                let domain = archive.destination();
+                let inbound = catalog.inbound_settings_for(domain.as_str());
+                inbound.is_some_and(|it| it.tenant != rules.tenant)
+                    || (catalog.aliases_for(domain.as_str(), Some(&rules.tenant))).is_some()
+            })
+        };
+        let mut rules = catalog.rewriting.sender_rules.values();
+        TenantBorders {
+            has_several_tenants,
+            has_foreign_archives: has_several_tenants && rules.any(may_be_foreign),
+        }
+    }
+}
+
+impl Catalog {
+    /// Returns whether the domains and accounts belong to more than one tenant.
+    pub fn has_several_tenants(&self) -> bool {
+        self.borders.has_several_tenants
+    }
+
+    /// Returns whether the `outbound.archive` of some domain may lead to another tenant.
+    pub fn has_foreign_archives(&self) -> bool {
+        self.borders.has_foreign_archives
     }
 }

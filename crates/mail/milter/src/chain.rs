@@ -1,5 +1,7 @@
 //! Takes a transaction through a chain of milters, and combines their verdicts.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use message::{Mailbox, Reply};
 use tokio::time::Instant;
@@ -18,10 +20,9 @@ use crate::types::{
 /// Dropping the chain aborts the transaction at the milters.
 #[derive(Debug)]
 pub struct MilterChain {
-    session: SessionInfo,
     idle: IdleConnections,
-    /// The milters that have not given their verdict yet.
-    pending: Vec<MilterSession>,
+    /// The milters that have not given their verdict yet, each with what it is told of the client.
+    pending: Vec<(MilterSession, Arc<SessionInfo>)>,
     verdict: Verdict,
     runs: Vec<MilterRun>,
 }
@@ -33,13 +34,28 @@ impl MilterChain {
         session: SessionInfo,
         idle: IdleConnections,
     ) -> MilterChain {
-        MilterChain {
-            session,
+        let mut chain = MilterChain {
             idle,
-            pending: milters.into_iter().map(MilterSession::new).collect(),
+            pending: Vec::new(),
             verdict: Verdict::Accept,
             runs: Vec::new(),
+        };
+        chain.add_milters(milters, session);
+        chain
+    }
+
+    /// Appends the milters that the chain does not have yet, unless it has ended. They get the
+    /// sender with their first question, and the earlier recipients with the content.
+    pub fn add_milters(&mut self, mut milters: Vec<MilterConfig>, session: SessionInfo) {
+        if matches!(self.verdict, Verdict::Refuse(_) | Verdict::Discard) {
+            return;
         }
+        let pending = self.pending.iter().map(|(it, _)| &it.config.name);
+        let known = Vec::from_iter(pending.chain(self.runs.iter().map(|run| &run.name)));
+        milters.retain(|milter| !known.contains(&&milter.name));
+        let session = Arc::new(session);
+        let added = milters.into_iter().map(MilterSession::new);
+        (self.pending).extend(added.map(|milter| (milter, session.clone())));
     }
 
     /// Returns whether any milter still wants to see the transaction.
@@ -82,9 +98,9 @@ impl MilterChain {
     async fn check_command(&mut self, stage: Stage<'_>) -> Result<(), MilterRefusal> {
         let chain_deadline = Instant::now() + CHAIN_TIME_MAX;
         let mut index = 0;
-        while let Some(milter) = self.pending.get_mut(index) {
+        while let Some((milter, session)) = self.pending.get_mut(index) {
             let question = Question {
-                session: &self.session,
+                session,
                 recipients: &[],
                 stage,
                 chain_deadline,
@@ -123,9 +139,9 @@ impl MilterChain {
             envelope_changes: Vec::new(),
             runs: Vec::new(),
         };
-        while let Some(milter) = self.pending.first_mut() {
+        while let Some((milter, session)) = self.pending.first_mut() {
             let question = Question {
-                session: &self.session,
+                session,
                 recipients,
                 stage: Stage::Content {
                     queue_id,
@@ -148,7 +164,7 @@ impl MilterChain {
 
     /// Records the result of the pending milter at `index`, which is not asked again.
     fn finish_milter(&mut self, index: usize, result: Result<Verdict, Error>) {
-        let milter = self.pending.remove(index);
+        let (milter, _) = self.pending.remove(index);
         let verdict = effective_verdict(&milter.config, &result);
         self.runs.push(MilterRun {
             name: milter.config.name,

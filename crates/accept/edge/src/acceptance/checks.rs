@@ -11,7 +11,7 @@ use auth::{AuthResults, Outcome};
 use futures::FutureExt;
 use message::author::{AuthorAddresses, AuthorError};
 use message::{Envelope, Mailbox, Reply, ReversePath, Ulid};
-use policy::{DmarcDisposition, PolicyResult, RecipientDmarcModes};
+use policy::{DmarcDisposition, RecipientDmarcModes, Refusal};
 use resource::Catalog;
 use smtp::server::CommitRequest;
 
@@ -38,13 +38,11 @@ impl MailClient {
         self.peer.address_for_limits(self.node.address_source())
     }
 
-    /// Rejects a recipient if the client, which may not relay, is on a block list. The lists are
-    /// queried once per session.
-    pub(super) async fn check_block_lists(
+    /// Queries the block lists, once per session.
+    pub(super) async fn look_up_block_lists(
         &self,
-        recipient: &Mailbox,
         before_lookup: Pin<&mut impl Future<Output = ()>>,
-    ) -> PolicyResult {
+    ) {
         if self.block_list_hits.get().is_none() {
             let lists = self.node.settings().block_lists;
             let mut listed = Vec::new();
@@ -54,13 +52,16 @@ impl MailClient {
             }
             self.block_list_hits.get_or_init(|| listed.into());
         }
+    }
+
+    /// Returns the refusal of the first block list that rejects the client.
+    pub(super) fn block_list_refusal(&self, recipient: Option<&Mailbox>) -> Option<Refusal> {
         // RFC 5321 section 4.5.1: a client listed by mistake must be able to reach the postmaster.
-        if recipient.local_part().eq_ignore_ascii_case("postmaster") {
-            return Ok(());
+        if recipient.is_some_and(|to| to.local_part().eq_ignore_ascii_case("postmaster")) {
+            return None;
         }
-        let mut hits = self.applicable_block_list_hits(false).iter();
+        let mut hits = self.block_list_hits.get()?.iter();
         hits.find_map(BlockListHit::rcpt_refusal)
-            .map_or(Ok(()), Err)
     }
 
     /// Starts SPF, DKIM and DMARC verification at the first accepted recipient that needs it. The
@@ -99,7 +100,7 @@ impl MailClient {
 
     /// Returns true if the recipient is in an inbound domain of a tenant that the client does not
     /// belong to.
-    fn is_for_another_tenant(
+    pub(super) fn is_for_another_tenant(
         &self,
         transaction: &MailTransaction,
         catalog: &Catalog,
@@ -122,7 +123,7 @@ impl MailClient {
         incoming: &mut IncomingMessage,
     ) -> Result<(), (MessageRefusal, &'static str)> {
         let refused = |part, reason| {
-            move |refusal: policy::Refusal| (MessageRefusal::new(refusal.reply(), part), reason)
+            move |refusal: Refusal| (MessageRefusal::new(refusal.reply(), part), reason)
         };
         let catalog = self.require_catalog();
         let catalog = catalog.map_err(refused(RefusedPart::Message, "author"))?;
@@ -131,6 +132,7 @@ impl MailClient {
             .map_err(refused(RefusedPart::Author, "author"))?;
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
             .map_err(refused(RefusedPart::Message, "limit"))?;
+        self.fail_archive_copies_if_listed(transaction);
         if let Some(inspection) = &mut incoming.inspection
             && let Ok(authors) = authors
             && policy::is_authorized_for_authors(&catalog, &client, authors)
@@ -180,7 +182,7 @@ impl MailClient {
             removes_forged_results: removes_forged,
             verification: transaction.verification.take(),
             own_fields: self
-                .applicable_block_list_hits(submits)
+                .applicable_block_list_hits(transaction)
                 .iter()
                 .map(BlockListHit::header_field)
                 .collect(),
@@ -188,9 +190,9 @@ impl MailClient {
         })
     }
 
-    fn applicable_block_list_hits(&self, submits: bool) -> &[BlockListHit] {
+    fn applicable_block_list_hits(&self, transaction: &MailTransaction) -> &[BlockListHit] {
         match self.block_list_hits.get() {
-            Some(listed) if !submits => listed,
+            Some(listed) if transaction.is_inbound() => listed,
             _ => &[],
         }
     }
@@ -214,9 +216,7 @@ impl MailClient {
         if let Some(header) = header {
             commit.header = header;
         }
-        let listed = self
-            .applicable_block_list_hits(transaction.is_submission)
-            .first();
+        let listed = self.applicable_block_list_hits(transaction).first();
         findings.block_list = listed.map(|listed| listed.name.clone());
         let mut fields = plan.own_fields;
         if let Some(verification) = plan.verification {

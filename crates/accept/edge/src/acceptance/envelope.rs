@@ -72,7 +72,12 @@ impl MailClient {
         let mut before_lookup = pin!(maybe_done(before_lookup));
         let checked = self.check_recipient(transaction, recipient, dsn, before_lookup.as_mut());
         let verdict = checked.await;
-        if verdict.is_ok() {
+        if let Ok(expansion) = &verdict {
+            if transaction.is_submission {
+                let (to, before_lookup) = ((recipient, expansion), before_lookup.as_mut());
+                self.filter_for_other_tenants(transaction, to, helo, before_lookup)
+                    .await?;
+            }
             self.check_recipient_with_milters(transaction, recipient, helo, before_lookup)
                 .await?;
         }
@@ -96,8 +101,9 @@ impl MailClient {
             self.authorize_recipient(transaction, mailbox, postmaster.is_some())
         })?;
         if !transaction.is_submission {
-            let checked = self.check_block_lists(recipient, before_lookup.as_mut());
-            checked.await?;
+            self.look_up_block_lists(before_lookup.as_mut()).await;
+            self.block_list_refusal(Some(recipient))
+                .map_or(Ok(()), Err)?;
         }
         let queued = QueuedRecipient {
             given: recipient.clone(),

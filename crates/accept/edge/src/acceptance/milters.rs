@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use message::{Envelope, Mailbox, Reply, Ulid};
+use message::{Envelope, Mailbox, Reply, ReversePath, Ulid};
 use milter::{EnvelopeChange, MilterChain, MilterRefusal, SessionInfo, Verdict};
 use policy::{QueuedRecipient, QueuedRecipients, Refusal};
 use smtp::server::CommitRequest;
@@ -26,7 +26,9 @@ const EMPTY_MESSAGE: &[u8] = b"\r\n";
 pub(super) enum TransactionMilters {
     #[default]
     NotStarted,
-    /// No milter applies, or the transaction is a dry run.
+    /// No milter applies to the recipients so far.
+    NoneYet,
+    /// The transaction is a dry run, or its milters have ended.
     None,
     Running(Box<MilterChain>),
 }
@@ -40,7 +42,7 @@ impl TransactionMilters {
     pub fn take(&mut self) -> Option<Box<MilterChain>> {
         match std::mem::replace(self, TransactionMilters::None) {
             TransactionMilters::Running(chain) => Some(chain),
-            TransactionMilters::NotStarted | TransactionMilters::None => None,
+            _ => None,
         }
     }
 }
@@ -61,7 +63,7 @@ impl MailClient {
         let is_submission = transaction.is_submission;
         let applicable = self.node.applicable_milters(is_submission);
         if applicable.is_empty() {
-            transaction.milters = TransactionMilters::None;
+            transaction.milters = TransactionMilters::NoneYet;
             return Ok(());
         }
         before_lookup.await;
@@ -112,6 +114,57 @@ impl MailClient {
         }
     }
 
+    /// Keeps a caller without a MAIL command from bypassing the milters.
+    async fn ensure_milters_started(
+        &self,
+        transaction: &mut MailTransaction,
+        helo: &str,
+        before_lookup: Pin<&mut impl Future<Output = ()>>,
+    ) -> Result<(), MessageRefusal> {
+        if let (TransactionMilters::NotStarted, Some(sender)) =
+            (&transaction.milters, &transaction.return_path)
+        {
+            let envelope = Envelope::new(sender.clone());
+            Box::pin(self.start_milters(transaction, &envelope, helo, before_lookup)).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the milters for inbound mail to a submitter's transaction.
+    pub(super) async fn add_inbound_milters(
+        &self,
+        transaction: &mut MailTransaction,
+        helo: &str,
+        mut before_lookup: Pin<&mut impl Future<Output = ()>>,
+    ) -> Result<(), MessageRefusal> {
+        self.ensure_milters_started(transaction, helo, before_lookup.as_mut())
+            .await?;
+        let inbound = self.node.applicable_milters(false);
+        if inbound.is_empty() || matches!(transaction.milters, TransactionMilters::None) {
+            return Ok(());
+        }
+        before_lookup.await;
+        let sender = transaction.return_path.clone();
+        let envelope = Envelope::new(sender.unwrap_or(ReversePath::Null));
+        let session = SessionInfo {
+            // Spam filters skip most checks for a client that has logged in.
+            login: None,
+            ..self.milter_session(&envelope, helo, false).boxed().await
+        };
+        if let TransactionMilters::Running(chain) = &mut transaction.milters {
+            chain.add_milters(inbound, session);
+        } else {
+            let chain = self
+                .node
+                .milters
+                .start_chain(inbound, session)
+                .boxed()
+                .await;
+            transaction.milters = TransactionMilters::Running(chain);
+        }
+        Ok(())
+    }
+
     /// Asks the milters about a recipient that has passed the relay's own checks.
     pub(super) async fn check_recipient_with_milters(
         &self,
@@ -120,14 +173,8 @@ impl MailClient {
         helo: &str,
         mut before_lookup: Pin<&mut impl Future<Output = ()>>,
     ) -> Result<(), MessageRefusal> {
-        // A caller without a MAIL command must not bypass the milters.
-        if let (TransactionMilters::NotStarted, Some(sender)) =
-            (&transaction.milters, &transaction.return_path)
-        {
-            let envelope = Envelope::new(sender.clone());
-            let started = self.start_milters(transaction, &envelope, helo, before_lookup.as_mut());
-            Box::pin(started).await?;
-        }
+        self.ensure_milters_started(transaction, helo, before_lookup.as_mut())
+            .await?;
         let TransactionMilters::Running(chain) = &mut transaction.milters else {
             return Ok(());
         };

@@ -82,8 +82,8 @@ impl MailClient {
 
     /// Returns how many bytes [`MailClient::send`] allocates for content of this size.
     pub fn send_memory_bytes(&self, content_bytes: usize) -> usize {
-        let applicable = self.node.applicable_milters(true);
-        let is_streamed = applicable.is_empty() && self.node.appender.supports_split_messages();
+        let is_streamed =
+            !self.node.may_filter_submitted_mail() && self.node.appender.supports_split_messages();
         let whole_copy = if is_streamed { 0 } else { content_bytes };
         CHUNK_COPIES_MAX * content_bytes.min(CHUNK_BYTES_MAX) + whole_copy
     }

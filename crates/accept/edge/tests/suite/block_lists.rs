@@ -72,7 +72,7 @@ async fn listed_client_is_rejected_except_for_postmaster() {
     let before = fixture.dns.query_count();
     assert!(
         fixture
-            .send_and_assert_accepted(SUBMITTER_IP, &[RECIPIENT], BANK_MESSAGE)
+            .send_and_assert_accepted(SUBMITTER_IP, &["b@else.example"], BANK_MESSAGE)
             .await
             .text
             .starts_with("Received: ")
@@ -178,7 +178,7 @@ async fn authenticated_client_bypasses_block_list() {
     assert!(reply.starts_with("235 "), "{reply}");
     let content = b"From: a@client.example\r\n\r\n";
     let reply = client
-        .send_mail("a@client.example", &["a@inbound.example"], content)
+        .send_mail("a@client.example", &["a@else.example"], content)
         .await;
     assert!(
         fixture
@@ -186,4 +186,38 @@ async fn authenticated_client_bypasses_block_list() {
             .text
             .starts_with("Received: ")
     );
+}
+
+#[tokio::test]
+async fn a_listed_client_that_may_relay_does_not_reach_another_tenant() {
+    let fixture = start_with_block_list(STATE_MACHINE_VERSIONS[0], "bl.example", "").await;
+    let config = inbound_config_yaml("blockLists: [{zone: bl.example}]")
+        + "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: own}\n\
+           spec: {domain: own.example, inbound: {targets: [{host: 192.0.2.9}]},\n  \
+           aliases: {entries: [{name: postmaster, to: [a@off.example]}]}}\n";
+    let archiving = config.replace("{networks:", "{archive: box@off.example, networks:");
+    fixture.world.catalog.send_replace(catalog(&config));
+    let mut client = fixture.connect_and_ehlo(SUBMITTER_IP).await;
+    client.send_command("MAIL FROM:<a@client.example>").await;
+    for (to, expected) in [
+        (RECIPIENT, "554 5.7.1 "),
+        ("postmaster@own.example", "554 5.7.1 "),
+        ("postmaster@off.example", "250 "),
+        ("a@own.example", "250 "),
+        ("a@else.example", "250 "),
+    ] {
+        let reply = client.send_command(&format!("RCPT TO:<{to}>")).await;
+        assert!(reply.starts_with(expected), "{to}: {reply}");
+    }
+
+    fixture.world.catalog.send_replace(catalog(&archiving));
+    for sender in ["a@client.example", ""] {
+        let mut client = fixture.connect_and_ehlo(SUBMITTER_IP).await;
+        let content = b"From: a@client.example\r\n\r\nHello\r\n";
+        let reply = client.send_mail(sender, &["a@else.example"], content).await;
+        let items = fixture.stored_message(&reply).facts.items;
+        let failed = items.iter().filter(|item| item.failure.is_some());
+        let failed = Vec::from_iter(failed.map(|item| &*item.destination));
+        assert_eq!((items.len(), failed), (2, vec!["off.example"]), "{sender}");
+    }
 }

@@ -566,3 +566,29 @@ async fn stalled_client_loses_memory_to_waiting_clients() {
     );
     assert_eq!(fixture.queued_count(), 2);
 }
+
+#[tokio::test]
+async fn inbound_milters_check_mail_from_another_tenant() {
+    let (inbound, all) = (FakeMilter::start().await, FakeMilter::start().await);
+    let virus = message_with_subject("reject");
+    let other = format!("{{name: all, address: '{}'}}, ", all.address);
+    for (first, content, verdict) in [("", &*virus, "554 5.7.1 "), (&other, BANK_MESSAGE, "250 ")] {
+        let pool = inbound.edge_pool_milters_yaml(", mail: Inbound");
+        let fixture = InboundFixture::new(&pool.replacen('[', &format!("[{first}"), 1)).await;
+        let count = inbound.transcripts().len();
+        fixture
+            .send_and_assert_accepted(SUBMITTER_IP, &["a@else.example"], content)
+            .await;
+        assert_eq!(inbound.transcripts().len(), count);
+
+        let to = ["a@else.example", "b@off.example"];
+        let reply = fixture.send_message(SUBMITTER_IP, &to, content).await;
+        assert!(reply.starts_with(verdict), "{reply}");
+        let mut seen = inbound.transcripts();
+        seen.retain(|transcript| transcript.ends_with("\nE\n"));
+        let last = seen.pop().unwrap();
+        assert!(to.iter().all(|to| last.contains(to)), "{last}");
+    }
+    let completed = |transcript: &&String| transcript.ends_with("\nE\n");
+    assert_eq!(all.transcripts().iter().filter(completed).count(), 2);
+}

@@ -55,7 +55,8 @@ pub enum MilterMail {
     /// The milter checks every message.
     #[default]
     All,
-    /// The milter checks only inbound mail, from clients that are not allowed to relay.
+    /// The milter checks only inbound mail: from clients that are not allowed to relay, and from
+    /// one tenant to another.
     Inbound,
     /// The milter checks only mail from clients that are authenticated or in the `networks` of a
     /// RelayDomain.

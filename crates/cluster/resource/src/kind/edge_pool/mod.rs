@@ -142,7 +142,8 @@ pub struct EdgePoolSpec {
         schemars(extend("x-kubernetes-validations" = [rules::UNIQUE_MILTER_NAMES]))
     )]
     pub milters: Vec<MilterSpec>,
-    /// DNS block lists (RFC 5782) in which clients that may not relay are looked up.
+    /// DNS block lists (RFC 5782) in which clients are looked up that may not relay, or that send
+    /// to another tenant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "kube", schemars(length(max = filters::BLOCK_LISTS_MAX)))]
     pub block_lists: Vec<BlockListSpec>,
