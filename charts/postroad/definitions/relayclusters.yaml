@@ -438,8 +438,8 @@ spec:
               logAddresses:
                 default: Full
                 description: >-
-                  How much of senders' and recipients' addresses the logs of edge and delivery
-                  nodes show.
+                  How much of senders' and recipients' addresses the logs and traces of nodes
+                  show.
                 enum:
                 - Full
                 - Domain

@@ -1,19 +1,21 @@
 //! Logging, metrics, traces and the panic hook.
 
 mod log_bridge;
+mod redaction;
 
 use std::fmt;
 
-use message::escape;
+use message::{AddressDetail, escape};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use settings::{Command, LogFormat, Logs};
 use terminal::Failure;
 use tracing::subscriber::set_global_default;
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::field::{MakeVisitor, RecordFields, VisitOutput};
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::describe::{CPU_SECONDS, Metric, OLDER_NAMES};
+use redaction::{RedactingJsonWriter, RedactingVisitor, Redaction};
 
 /// Log filter for nodes, unless `POSTROAD_LOG` is set. Hides verbose logs from libraries.
 const NODE_LOG_FILTER: &str =
@@ -47,6 +49,7 @@ pub fn init_logging(logs: &Logs, command: &Command) {
         },
         Err(_) => (EnvFilter::new(default), None),
     };
+    let redaction = Redaction::for_command(command);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);
@@ -57,12 +60,17 @@ pub fn init_logging(logs: &Logs, command: &Command) {
             set_global_default(
                 builder
                     .with_ansi(is_terminal)
-                    .fmt_fields(EscapingFieldFormatter)
+                    .fmt_fields(EscapingFieldFormatter(redaction))
                     .finish(),
             )
         }
         LogFormat::Json => {
-            let builder = builder.with_writer(|| escape::EscapingWriter(std::io::stderr()));
+            let builder = builder.with_writer(move || {
+                RedactingJsonWriter(
+                    escape::EscapingWriter(std::io::stderr()),
+                    redaction.detail(),
+                )
+            });
             set_global_default(builder.json().flatten_event(true).finish())
         }
     };
@@ -74,12 +82,17 @@ pub fn init_logging(logs: &Logs, command: &Command) {
 }
 
 /// Formats text log fields as usual and then escapes them, because they can contain network input.
-struct EscapingFieldFormatter;
+struct EscapingFieldFormatter(Redaction);
 
 impl<'w> FormatFields<'w> for EscapingFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        let mut visitor = DefaultFields::new().make_visitor(Writer::new(&mut text));
+        match self.0.detail() {
+            AddressDetail::Full => fields.record(&mut visitor),
+            detail => fields.record(&mut RedactingVisitor(&mut visitor, detail)),
+        }
+        visitor.finish()?;
         writer.write_str(&escape::log_fields(&text))
     }
 }

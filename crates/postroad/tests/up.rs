@@ -30,6 +30,8 @@ mod http_api;
 mod import;
 #[path = "up/init.rs"]
 mod init;
+#[path = "up/log_addresses.rs"]
+mod log_addresses;
 #[path = "up/looped.rs"]
 mod looped;
 mod manuals;

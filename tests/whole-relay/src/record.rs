@@ -65,6 +65,8 @@ pub struct Record {
     pub has_moved_clock: bool,
     /// A tenant has sent scheduled mail until it was refused.
     pub was_flooded: bool,
+    /// The relay's log.
+    pub log: String,
     /// One line for each step, in order.
     pub dialogue: Vec<String>,
     /// The breaches that were evident at once.

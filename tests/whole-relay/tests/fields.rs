@@ -83,7 +83,6 @@ const NOT_DRAWN: &[(&str, &[&str])] = &[
             "EventSink.events",
             "EventSink.suspended",
             "RelayCluster.blockListChecks",
-            "RelayCluster.logAddresses",
         ],
     ),
     (

@@ -192,7 +192,10 @@ impl RecipientVerifier {
                 let answer = RecipientCheckResult::from_reply(&reply, &server);
                 if answer == RecipientCheckResult::Unanswered {
                     let (to, reply) = (recipient.to_string(), reply.to_string());
-                    let (to, reply) = (context.detail.redact(&to), context.detail.redact(&reply));
+                    let (to, reply) = (
+                        context.detail.redact(&to),
+                        context.detail.redact_reply(&reply, &to),
+                    );
                     tracing::info!(%to, server, %reply, "recipient verification (call-forward) was inconclusive; accepting the recipient");
                 }
                 (cache_key.clone(), answer)

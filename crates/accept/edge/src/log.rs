@@ -1,7 +1,10 @@
 //! Edge logging: one line per accepted message and one per rejection.
 
+use std::borrow::Cow;
+
 use message::{AddressDetail, Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::Refusal;
+use resource::reputation::parse_account_principal;
 use smtp::server::{CommitRequest, Rejection};
 
 use crate::client::PeerInfo;
@@ -44,7 +47,7 @@ impl SessionLogger<'_> {
         tracing::info!(
             %id,
             client = %self.peer.client.ip(),
-            principal = principal.unwrap_or("none"),
+            principal = &*redact_principal(self.detail, principal.unwrap_or("none")),
             from = %self.detail.redact(&format_return_path(&envelope.return_path)),
             to = %self.detail.redact(&format_recipients(envelope)),
             recipients = envelope.recipients.len(),
@@ -56,7 +59,7 @@ impl SessionLogger<'_> {
             block_list = findings.block_list.as_deref(),
             milter = findings.milter.as_deref(),
             held = (findings.hold_reason.as_deref())
-                .map(|reason| self.detail.redact(reason).to_string()),
+                .map(|reason| redact_reply_about(self.detail, reason, envelope)),
             seconds,
             "message accepted"
         );
@@ -79,7 +82,7 @@ impl SessionLogger<'_> {
             to = %self.detail.redact(&format_recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
-            reply = %self.detail.redact(&reply.to_string()),
+            reply = %redact_reply_about(self.detail, &reply.to_string(), envelope),
             why = reason,
             spf = findings.spf,
             dkim = findings.dkim,
@@ -152,7 +155,7 @@ impl SessionLogger<'_> {
             client = %self.peer.client.ip(),
             from = %self.detail.redact(&format_return_path(from)),
             code = refusal.reply.code,
-            why = %self.detail.redact(&refusal.reason),
+            why = %self.detail.redact_reply(&refusal.reason, &format_return_path(from)),
             "sender refused"
         );
     }
@@ -164,7 +167,7 @@ impl SessionLogger<'_> {
             from = %self.detail.redact(&from.map(format_return_path).unwrap_or_default()),
             to = %self.detail.redact(&to.to_string()),
             code = refusal.reply.code,
-            why = %self.detail.redact(&refusal.reason),
+            why = %self.detail.redact_reply(&refusal.reason, &to.to_string()),
             "recipient refused"
         );
     }
@@ -174,7 +177,7 @@ impl SessionLogger<'_> {
         tracing::warn!(
             client = %self.peer.client.ip(),
             to = %self.detail.redact(&target.to_string()),
-            why = %self.detail.redact(&refusal.reason),
+            why = %self.detail.redact_reply(&refusal.reason, &target.to_string()),
             "a target of an alias is refused by its domain; correct the alias"
         );
     }
@@ -184,10 +187,49 @@ impl SessionLogger<'_> {
         tracing::info!(
             client = %self.peer.client.ip(),
             from = %self.detail.redact(&from.map(format_return_path).unwrap_or_default()),
-            command = %self.detail.redact(&refused.command),
+            command = %redact_command(self.detail, &refused.command),
             reply = %self.detail.redact(&refused.reply.to_string()),
             "refused"
         );
+    }
+}
+
+/// Redacts an account's user name if that is an address. The default `NAME@NAMESPACE` is none, and
+/// stays recognizable as `NAME`.
+pub(crate) fn redact_principal(detail: AddressDetail, principal: &str) -> Cow<'_, str> {
+    if detail != AddressDetail::Full
+        && let Some((username, tenant)) = parse_account_principal(principal)
+        && let Some((name, namespace)) = username.split_once('@')
+        && namespace == tenant
+    {
+        return format!("account {name} of {tenant}").into();
+    }
+    detail.redact(principal)
+}
+
+/// Redacts a milter's text about a message, which may name any party by its local part alone.
+pub(crate) fn redact_reply_about(detail: AddressDetail, text: &str, envelope: &Envelope) -> String {
+    let parties = envelope
+        .recipients
+        .iter()
+        .chain(envelope.return_path.mailbox());
+    let hidden = parties.filter(|_| detail != AddressDetail::Full);
+    hidden.fold(detail.redact(text).into_owned(), |text, party| {
+        detail.redact_reply(&text, &party.to_string()).into_owned()
+    })
+}
+
+/// Keeps only the verb of MAIL and RCPT. An address in a refused command may be malformed, lack its
+/// domain or be encoded as a parameter, and so cannot be found.
+fn redact_command(detail: AddressDetail, command: &str) -> Cow<'_, str> {
+    let has_addresses = |verb: &&str| {
+        ["MAIL", "RCPT"]
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(verb))
+    };
+    match command.get(..4).filter(has_addresses) {
+        Some(verb) if detail != AddressDetail::Full => verb.into(),
+        _ => detail.redact(command),
     }
 }
 

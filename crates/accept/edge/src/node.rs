@@ -115,14 +115,14 @@ impl EdgeNodeState {
         own.filter(|own| !self.trusted_proxy_networks().contains(*own))
     }
 
-    /// Returns how much of each email address is logged.
+    /// Returns how much of each email address is logged. Nothing is until the setting is known.
     pub fn address_log_detail(&self) -> AddressDetail {
         let declared = || {
             let catalog = self.catalog.borrow();
             catalog.as_ref().map(|catalog| catalog.address_log_detail())
         };
         let detail = self.config.log_addresses.or_else(declared);
-        detail.unwrap_or_default()
+        detail.unwrap_or(AddressDetail::None)
     }
 
     /// Returns the node's hostname under the current config.

@@ -25,20 +25,20 @@ const DETAIL_LEVEL_KEYWORDS: [(&str, AddressDetail); 3] = [
 ];
 
 impl AddressDetail {
-    /// Redacts every address in `text` to this level. Remote replies often quote addresses.
+    /// Redacts every address in `text` to this level. Remote replies often quote addresses, and
+    /// so do URLs.
     pub fn redact(self, text: &str) -> Cow<'_, str> {
-        if self == AddressDetail::Full || !text.contains('@') {
+        if self == AddressDetail::Full || split_at_sign(text).is_none() {
             return Cow::Borrowed(text);
         }
         let mut redacted = String::with_capacity(text.len());
         let mut rest = text;
-        while let Some(at) = rest.find('@') {
-            let (before, domain) = (&rest[..at], &rest[at + 1..]);
+        while let Some((before, domain)) = split_at_sign(rest) {
             let local = local_part_start(before);
             let length = leading_domain_len(domain);
             redacted.push_str(&before[..local]);
             // A bare `@example.org` names a domain, not a person.
-            if local < at || self == AddressDetail::None {
+            if local < before.len() || self == AddressDetail::None {
                 redacted.push('*');
             }
             if self == AddressDetail::Domain {
@@ -69,6 +69,18 @@ impl AddressDetail {
             mask_word(redacted, person)
         }
     }
+}
+
+/// Splits `text` around its first `@`, which may be percent-encoded once or repeatedly.
+fn split_at_sign(text: &str) -> Option<(&str, &str)> {
+    text.match_indices(['@', '%']).find_map(|(at, sign)| {
+        let rest = &text[at + 1..];
+        let after = match sign {
+            "@" => rest,
+            _ => rest.trim_start_matches("25").strip_prefix("40")?,
+        };
+        Some((&text[..at], after))
+    })
 }
 
 /// Replaces each whole-word, case-insensitive occurrence of `word` with `*`.
@@ -187,6 +199,9 @@ mod tests {
                 "*@b@c.example, *@e.example",
                 "**, *",
             ),
+            ("GET /a/bob%40x.example;", "GET *@x.example;", "GET *;"),
+            ("b%2Bc%2540x.example", "*@x.example", "*"),
+            ("100% of 40", "100% of 40", "100% of 40"),
             ("nobody", "nobody", "nobody"),
             ("@", "@", "*"),
         ] {

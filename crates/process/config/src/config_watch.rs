@@ -212,6 +212,7 @@ impl ConfigWatcher {
             .received
             .documents
             .build_catalog(&base.unwrap_or_default());
+        crate::log_detail::declare_log_detail(&catalog);
         let mut rejected = self.received.errors_by_document();
         if self.role == rpc::Role::Edge {
             for key in self.received.documents.domains_lacking_table_parts() {

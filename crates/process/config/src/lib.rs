@@ -6,12 +6,14 @@
 //! dkim_files.rs    reads the DKIM keys among them
 //! config_watch.rs  watches a node's config, in a directory or in the queue
 //! hostname.rs      the host names of this process
+//! log_detail.rs    how much of an address this process logs
 //! ```
 
 mod blocking;
 mod config_watch;
 mod dkim_files;
 mod hostname;
+mod log_detail;
 mod resource_dir;
 mod secret_files;
 
@@ -22,6 +24,7 @@ pub use config_watch::{
 };
 pub use dkim_files::{PRIVATE_KEY_FILE_NAME, read_dkim_key};
 pub use hostname::{machine_host_name, process_hostnames, smtp_hostname};
+pub use log_detail::declared_log_detail;
 pub use resource_dir::{
     DirError, DirStatus, FileTexts, WatchedDir, compile_dir, compile_texts, read_resource_texts,
     socket,

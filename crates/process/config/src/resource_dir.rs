@@ -407,6 +407,11 @@ impl DirWatcher {
             let path = self.path.clone();
             return self.keep_previous_config(DirError::Missing { path, text }.to_string());
         }
+        let catalog = found.compiled.to_catalog();
+        // A directory with only a pool leaves the setting to the queue's configuration.
+        if !found.compiled.documents.is_empty() {
+            crate::log_detail::declare_log_detail(&catalog);
+        }
         // From now on, poll the alias files that this version names.
         found.fingerprint.aliases = found.secrets.alias_stamps.clone();
         found.notes.extend_from_slice(&found.secrets.alias_warnings);
@@ -441,7 +446,6 @@ impl DirWatcher {
                 tracing::warn!(%path, "the configuration directory has no resources yet; deferring mail until resources are added");
             }
         } else {
-            let catalog = found.compiled.to_catalog();
             if !is_first {
                 let (inbound, networks) = catalog.domain_and_network_counts();
                 tracing::info!(%path, inbound, networks, "configuration reloaded");

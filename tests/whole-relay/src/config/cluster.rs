@@ -89,6 +89,10 @@ fn draw_cluster(draft: &mut Draft) {
     if draft.has("cluster", "queueLimits", 20) {
         spec["queueLimits"] = json!([{"tenant": TENANTS[2], "size": "8Mi"}]);
     }
+    // The same in all versions, so that the whole log can be judged.
+    if let Some(mut dice) = draft.recipe.part_in_version("cluster.logAddresses", 40, 0) {
+        spec["logAddresses"] = json!(dice.pick(&["Domain", "None"]));
+    }
     draft.add_to_cluster("RelayCluster", "postroad", spec);
 }
 

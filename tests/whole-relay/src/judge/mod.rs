@@ -3,6 +3,7 @@
 mod accounted;
 mod history;
 mod identity;
+mod log;
 mod private;
 mod reach;
 mod routes;
@@ -20,6 +21,7 @@ pub fn judge(record: &Record) -> Vec<Finding> {
             reach::check,
             private::check,
             identity::check,
+            log::check,
         ] {
             check(record, &mut findings);
         }

@@ -61,6 +61,7 @@ pub fn execute(recipe: &Recipe) -> Result<Record> {
         let detail = format!("{error:#}\n{}", run.relay.log_tail());
         run.find(Rule::RunFailed, "error", &[], detail);
     }
+    run.record.log = run.relay.read_log();
     run.record.seen = run.world.seen.lock().clone();
     if std::env::var_os("KEEP").is_some() {
         let dir = run.relay.keep();

@@ -11,7 +11,7 @@ use smtp::server::CommitRequest;
 use util::clock::unix_ms;
 
 use super::{MailClient, MailTransaction, MessageOutcome};
-use crate::log::{format_recipients, format_return_path};
+use crate::log::{format_recipients, format_return_path, redact_principal};
 
 /// Returns the context in the first `traceparent` field of a message header.
 pub(super) fn traceparent_of_header(block: &[u8]) -> Option<SpanContext> {
@@ -46,10 +46,10 @@ impl MailClient {
         span.set_number("postroad.recipients", envelope.recipients.len() as u64);
         span.set_number("postroad.size", commit.size);
         if let Some(first) = transaction.recipients.iter().next() {
-            let principal = first.admission.principal.as_deref();
+            let principal = first.admission.principal.as_deref().unwrap_or_default();
             span.set_text("postroad.tenant", &first.admission.tenant);
             span.set_text("postroad.class", &first.admission.class);
-            span.set_text("postroad.principal", principal.unwrap_or_default());
+            span.set_text("postroad.principal", &redact_principal(detail, principal));
         }
         span
     }

@@ -16,6 +16,7 @@ use super::state::HttpState;
 use super::tenant_queue::TenantQueue;
 use super::{messages, suppressions, unsubscribe, waits};
 use crate::acceptance::MailClient;
+use crate::log::redact_principal;
 use crate::shares::Owner;
 
 /// Returns the response to a request. The body may be left unread.
@@ -58,10 +59,11 @@ pub(super) async fn respond(
             }
         }
         let (detail, why) = (state.node.address_log_detail(), error.to_string());
+        let principal = (client.account.as_ref()).map(|it| redact_principal(detail, &it.name));
         // Some SDKs hide the text of an error, so the log is the only place to read it.
         tracing::info!(
             client = %client.peer.client.ip(),
-            principal = client.account.as_ref().map(|account| &*account.name),
+            principal = principal.as_deref(),
             api = dialect.name(),
             status = response.status().as_u16(),
             request = %request_id,

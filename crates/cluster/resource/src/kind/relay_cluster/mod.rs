@@ -127,7 +127,7 @@ pub struct RelayClusterSpec {
     /// DNS block lists on which the relay's own addresses and domains are looked up every hour.
     #[serde(skip_serializing_if = "history::is_default")]
     pub block_list_checks: crate::BlockListChecksSpec,
-    /// How much of senders' and recipients' addresses the logs of edge and delivery nodes show.
+    /// How much of senders' and recipients' addresses the logs and traces of nodes show.
     pub log_addresses: LogAddresses,
     /// Whether the operator writes NetworkPolicies, which restrict who may connect to which pods.
     pub network_policy: Switch,
