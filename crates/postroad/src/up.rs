@@ -107,12 +107,18 @@ pub async fn start_roles(
     let stop_watching = CancellationToken::new();
     // Report errors in the resource directory before doing anything else.
     let files = match &settings.files {
-        Some(dir) => Some((dir, config::watch_files(dir, &stop_watching).await?)),
+        Some(dir) => {
+            let data = Some(&*settings.data);
+            Some((dir, config::watch_files(dir, data, &stop_watching).await?))
+        }
         None => None,
     };
     let hostname = config::process_hostnames(settings.mail.hostname.as_deref())?;
     let data_dir = open()?;
     data_dir.spawn_certificate_renewal();
+    if let Some((_, files)) = &files {
+        files.keep_secret_owners_in(&settings.data);
+    }
     // Generating a certificate can take seconds. Do it before the queue answers commands.
     let (listen, tls, keep) = (
         settings.listen.clone(),

@@ -28,6 +28,7 @@ pub fn run(settings: Check) -> Result<(), Failure> {
         return preview::run(&settings, from, &compiled.to_catalog());
     }
     notes.extend(secrets.faults.into_iter().chain(secrets.alias_warnings));
+    notes.extend(secrets.sharing_warnings);
     let (signing, warnings) = collect_keys_and_warnings(&settings.files, &compiled, notes);
     match settings.output {
         Output::Json => print_json(&directory::summary_json(&compiled, &signing, &warnings)),

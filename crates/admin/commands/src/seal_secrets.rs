@@ -13,6 +13,7 @@ use settings::Apply;
 use terminal::Failure;
 
 use crate::key_files;
+use crate::secret_owners::StoredOwners;
 
 /// Timeout for getting the cluster id from the queue.
 const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -38,13 +39,8 @@ pub async fn seal_secrets(
     }
     let view = client.wait_for_topology(QUEUE_READY_TIMEOUT).await?;
     let dir = &settings.files;
-    // Salt with the cluster id, so that the same passwords yield the same documents and nodes
-    // receive only real changes.
-    let found = SecretReader::new(dir, view.cluster_id()).read(compiled);
-    if !found.faults.is_empty() {
-        return Err(Failure::Failed(found.faults.join("\n")));
-    }
-    for warning in &found.alias_warnings {
+    let found = read_secrets(client, settings, view.cluster_id(), compiled).await?;
+    for warning in found.alias_warnings.iter().chain(&found.sharing_warnings) {
         eprintln!("postroad: warning: {warning}");
     }
     for file in &compiled.ca_files {
@@ -76,6 +72,40 @@ pub async fn seal_secrets(
         );
     }
     Ok(sealed)
+}
+
+/// Reads the Secrets that their namespaces may use, and records who they belong to.
+async fn read_secrets(
+    client: &QueueClient,
+    settings: &Apply,
+    cluster_id: &[u8],
+    compiled: &mut CompiledResources,
+) -> Result<LoadedSecrets, Failure> {
+    let stored = match StoredOwners::load(client, &settings.writer).await {
+        Err(error) if config::declared_namespaces(compiled).len() > 1 => return Err(error.into()),
+        loaded => loaded.ok(),
+    };
+    // Salt with the cluster id, so that the same passwords yield the same documents and nodes
+    // receive only real changes.
+    let mut reader = SecretReader::new(&settings.files, cluster_id);
+    reader.owners = stored.as_ref().and_then(StoredOwners::owners);
+    // One writer may apply several directories, whose Secrets can have the same names.
+    let unrelated = (reader.owners.as_mut()).map(|all| all.split_off_unrelated(compiled));
+    let found = reader.read(compiled);
+    if !found.faults.is_empty() {
+        return Err(Failure::Failed(found.faults.join("\n")));
+    }
+    let mut owners = unrelated.unwrap_or_default();
+    owners.extend(reader.owners.unwrap_or_default());
+    if let Some(stored) = stored
+        && let Err(error) = stored.save(&owners).await
+    {
+        eprintln!(
+            "postroad: warning: cannot record which namespaces the Secrets belong to: {error}; \
+             give each Secret a file `namespaces` that lists them"
+        );
+    }
+    Ok(found)
 }
 
 fn seal_credentials(

@@ -248,7 +248,6 @@ pub fn compile_dir(
         restricts_networks: false,
         signed_domains: HashSet::new(),
         account_sender_domains: HashMap::new(),
-        credential_namespaces: HashMap::new(),
     };
     compiler.compile(&documents)
 }
@@ -265,8 +264,6 @@ struct ResourceCompiler<'a> {
     /// Keyed by (tenant, domain). The value is true for a domain that an account sends from, and
     /// false for a wildcard that only covers such a domain.
     account_sender_domains: HashMap<(&'a str, String), bool>,
-    /// For each smart host credential Secret, the first namespace that references it.
-    credential_namespaces: HashMap<String, String>,
 }
 
 impl<'a> ResourceCompiler<'a> {
@@ -737,20 +734,7 @@ impl<'a> ResourceCompiler<'a> {
             namespace: document.tenant.clone(),
             secret_name: name.to_owned(),
         });
-        for file in files {
-            let first = self.credential_namespaces.entry(file.secret_name.clone());
-            let first = first.or_insert_with(|| file.namespace.clone());
-            if *first != file.namespace {
-                let text = format!(
-                    "namespace {} also uses the credentials in secrets/{}, because secret files are shared by all namespaces; use a different secret name if this is a different account",
-                    first, file.secret_name
-                );
-                self.compiled
-                    .warnings
-                    .push(document.location.problem_at_field("spec", text));
-            }
-            self.compiled.credentials.extend([file]);
-        }
+        self.compiled.credentials.extend(files);
     }
 
     fn compile_event_sinks(&mut self, documents: &[parse::ParsedResource]) {

@@ -24,13 +24,14 @@ pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     let queue = new_queue_client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Delivery);
+    permissions::prepare_data_dir(&settings.data, &permissions::DELIVERY_DATA_DIR)?;
+    let data = Some(&*settings.data);
     let mut config_receivers =
-        config::watch_config(files, pool, &queue, settings.seal, role, &stop).await?;
+        config::watch_config(files, pool, &queue, settings.seal, data, role, &stop).await?;
     if let Some(name) = settings.delivery_pool {
         config_receivers.catalog = super::follow_delivery_pool(config_receivers.catalog, name);
     }
     let hostname = process_hostnames(settings.mail.hostname.as_deref())?;
-    permissions::prepare_data_dir(&settings.data, &permissions::DELIVERY_DATA_DIR)?;
     let mut config = delivery::DeliveryNodeConfig::new(name, hostname, settings.data);
     config.own_addresses = settings.own_addresses;
     config.own_names = settings.own_names;

@@ -33,7 +33,8 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     let queue = new_queue_client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Edge);
-    let config_receivers = config::watch_config(files, pool, &queue, None, role, &stop).await?;
+    let config_receivers =
+        config::watch_config(files, pool, &queue, None, None, role, &stop).await?;
     let hostname = process_hostnames(settings.mail.hostname.as_deref())?;
     let listens_on_port_25 = settings.listen.iter().any(|at| at.port() == SMTP_PORT);
     let mut config = edge_config(&name, hostname, settings.listen, settings.tls, None)?;

@@ -21,7 +21,7 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[queue_node::COUNTERS])?;
     let config_source = match &settings.files {
         Some(dir) => {
-            let files = config::watch_files(dir, &CancellationToken::new()).await?;
+            let files = config::watch_files(dir, None, &CancellationToken::new()).await?;
             QueueConfigSource::OwnFiles(files)
         }
         None => QueueConfigSource::Queue,

@@ -1,4 +1,5 @@
-//! Tests that the data directory is private and that output never contains keys.
+//! Tests that the data directory is private, that output never contains keys, and that namespaces
+//! keep their Secrets.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -157,4 +158,50 @@ fn assert_no_key_leak(command: &str, output: &[u8]) -> String {
         assert!(!output.contains(run), "{command} says {run} in {output}");
     }
     output
+}
+
+/// Gives a namespace an account with the Secret `login`.
+fn add_account_with_shared_secret(env: &TestEnv, tenant: &str) {
+    let head =
+        format!("apiVersion: postroad.dev/v1alpha1\nmetadata: {{name: app, namespace: {tenant}}}");
+    let text = format!(
+        "{head}\nkind: RelayDomain\nspec: {{domain: {tenant}.example, outbound: {{}}}}\n---\n\
+         {head}\nkind: SubmissionAccount\nspec: {{senders: [{tenant}.example], secretName: login}}\n"
+    );
+    env.write_file("secrets/login/password", "pencil").unwrap();
+    env.write_resource_file(tenant, &text);
+}
+
+#[test]
+fn neither_a_restart_nor_apply_lets_a_further_namespace_share_a_secret() {
+    let env = TestEnv::new(1);
+    let (warning, refusal) = (
+        "namespaces a, b share secrets/login",
+        "not belong to namespace c",
+    );
+    add_account_with_shared_secret(&env, "a");
+    add_account_with_shared_secret(&env, "b");
+    let dir = env.resource_dir();
+    let apply = || {
+        let output = env.run_postroad(&["apply", "-f", dir.to_str().unwrap()]);
+        (
+            output.status.success(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    };
+    let up = env.start(&[]).unwrap();
+    // This waits until the queue can store records.
+    env.run_until(&["suppress", "add", "x@example.com"], |_| true)
+        .unwrap();
+    let (is_applied, stderr) = apply();
+    assert!(is_applied && stderr.contains(warning), "{stderr}");
+    up.stop().unwrap();
+    assert!(env.read_log().contains(warning));
+
+    add_account_with_shared_secret(&env, "c");
+    let up = env.start(&[]).unwrap();
+    let (is_applied, stderr) = apply();
+    assert!(!is_applied && stderr.contains(refusal), "{stderr}");
+    up.stop().unwrap();
+    assert!(env.read_log().contains(refusal));
 }

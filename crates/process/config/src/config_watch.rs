@@ -58,7 +58,7 @@ pub struct ConfigReceivers {
 
 /// Watches the config in the directory `files`, or else in the queue. `pool` is a directory with
 /// the settings of the node's own pool. `seal` is the directory of the keys with which a delivery
-/// node decrypts secrets.
+/// node decrypts secrets. `data` is the node's data directory, if it has one.
 ///
 /// # Errors
 /// A directory is unusable.
@@ -67,17 +67,19 @@ pub async fn watch_config(
     pool: Option<&Path>,
     queue: &QueueClient,
     seal: Option<PathBuf>,
+    data: Option<&Path>,
     role: rpc::Role,
     stop: &CancellationToken,
 ) -> Result<ConfigReceivers, Failure> {
     let Some(dir) = files else {
         let pool = match pool {
-            Some(dir) => Some(watch_files(dir, stop).await?),
+            Some(dir) => Some(watch_files(dir, None, stop).await?),
             None => None,
         };
         return Ok(watch_queue_config(queue, pool, seal, role, stop));
     };
-    let files = watch_files(dir, stop).await?;
+    let files = watch_files(dir, data, stop).await?;
+    data.inspect(|data| files.keep_secret_owners_in(data));
     Ok(watch_directory_config(dir, files, queue, role, stop).await)
 }
 
@@ -114,9 +116,15 @@ pub async fn watch_directory_config(
     }
 }
 
-/// Watches the resources in a directory.
-pub async fn watch_files(dir: &Path, stop: &CancellationToken) -> Result<Files, Failure> {
-    crate::resource_dir::watch_dir(dir.into(), stop.clone())
+/// Watches the resources in a directory. `data` is where [`Files::keep_secret_owners_in`] may have
+/// recorded the owners of its Secrets.
+pub async fn watch_files(
+    dir: &Path,
+    data: Option<&Path>,
+    stop: &CancellationToken,
+) -> Result<Files, Failure> {
+    let owners = data.and_then(crate::resource_dir::owners_file::load);
+    crate::resource_dir::watch_dir(dir.into(), owners, stop.clone())
         .await
         .map_err(Failure::failed)
 }

@@ -6,10 +6,7 @@ use keys::{FileError, PrivateKey};
 use resource::DkimKeyFile;
 use resource::dkim::PublicKey;
 
-use crate::secret_files::SECRETS_DIR_NAME;
-
-/// Name of the key file within a Secret's directory.
-pub const PRIVATE_KEY_FILE_NAME: &str = "private.key";
+use crate::secret_files::{PRIVATE_KEY_FILE_NAME, SECRETS_DIR_NAME};
 
 /// Reads a DKIM private key and derives its public key.
 ///

@@ -22,7 +22,7 @@ pub use config_watch::{
     CatalogReceiver, ConfigReceivers, read_sealing_keys, report_files, watch_config,
     watch_directory_config, watch_files, watch_queue_config,
 };
-pub use dkim_files::{PRIVATE_KEY_FILE_NAME, read_dkim_key};
+pub use dkim_files::read_dkim_key;
 pub use hostname::{machine_host_name, process_hostnames, smtp_hostname};
 pub use log_detail::declared_log_detail;
 pub use resource_dir::{
@@ -30,6 +30,7 @@ pub use resource_dir::{
     socket,
 };
 pub use secret_files::{
-    LoadedSecrets, LoginSecret, PASSWORD, PASSWORD_BYTES_MAX, SECRETS_DIR_NAME, SecretReader,
-    USERNAME_FILE, alias_file_path, validate_single_line,
+    LoadedSecrets, LoginSecret, PASSWORD, PASSWORD_BYTES_MAX, PRIVATE_KEY_FILE_NAME,
+    SECRETS_DIR_NAME, SecretOwners, SecretReader, USERNAME_FILE, alias_file_path,
+    declared_namespaces, validate_single_line,
 };

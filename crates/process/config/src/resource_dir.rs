@@ -5,6 +5,7 @@
 //! previous config in use and is reported.
 
 mod files;
+pub(crate) mod owners_file;
 pub mod socket;
 
 use std::collections::BTreeSet;
@@ -20,7 +21,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use util::clock::unix_ms;
 
-use crate::secret_files::{self, AliasFileStamps, SecretReader};
+use crate::secret_files::{self, AliasFileStamps, SecretOwners, SecretReader};
 use files::{FileStamps, fingerprint, read_files};
 
 /// Interval between polls of the resource directory. Polling works on every kind of volume, and
@@ -102,6 +103,7 @@ struct DirSnapshot {
     fingerprint: DirFingerprint,
     compiled: CompiledResources,
     secrets: secret_files::LoadedSecrets,
+    secret_owners: Option<SecretOwners>,
     /// Names of the files that declare at least one resource.
     declaring: BTreeSet<String>,
     empty: BTreeSet<String>,
@@ -127,8 +129,8 @@ impl DirSnapshot {
         }
         let mut compiled = compile_texts(path, files.texts)?;
         // The shared reader remembers the last good value of each Secret across reads.
-        let mut secrets = secrets.lock();
-        let mut secrets = secrets.read(&mut compiled);
+        let mut reader = secrets.lock();
+        let mut secrets = reader.read(&mut compiled);
         // A directory that declares only a node pool belongs to a Kubernetes pod, which receives
         // its Secrets through the queue. Missing Secret files are then not errors.
         if compiled.documents.is_empty()
@@ -140,6 +142,7 @@ impl DirSnapshot {
             fingerprint: current_fingerprint,
             compiled,
             secrets,
+            secret_owners: reader.owners.clone(),
             declaring,
             empty,
             notes: files.notes,
@@ -167,6 +170,7 @@ impl DirSnapshot {
         let (faults, of_edge) = (self.secrets.faults.iter(), self.secrets.edge_faults);
         DirStatus {
             rejected: None,
+            secret_owners: self.secret_owners.clone(),
             alias_faults: self.secrets.alias_faults.clone(),
             edge_faults: faults.clone().take(of_edge).cloned().collect(),
             delivery_faults: faults.skip(of_edge).cloned().collect(),
@@ -212,6 +216,7 @@ pub struct DirStatus {
     pub delivery_faults: Vec<String>,
     /// The namespaces of the RelayDomains in use.
     pub tenants: BTreeSet<String>,
+    secret_owners: Option<SecretOwners>,
 }
 
 /// A request to reread the directory now. Completed once the result is published.
@@ -245,13 +250,19 @@ impl WatchedDir {
 
 /// Reads the directory and watches it until `stop` is cancelled. The first version must be valid. A
 /// later version that is invalid or has lost resources leaves the previous one in use, as reported
-/// by [`Catalog::outdated_reason`].
+/// by [`Catalog::outdated_reason`]. `owners` are those of the Secrets when the node last ran.
 ///
 /// # Errors
 /// The first version is unusable.
-pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<WatchedDir, DirError> {
+pub async fn watch_dir(
+    path: PathBuf,
+    owners: Option<SecretOwners>,
+    stop: CancellationToken,
+) -> Result<WatchedDir, DirError> {
     let salt: [u8; 32] = rand::random();
-    let secrets = Arc::new(Mutex::new(SecretReader::new(&path, &salt)));
+    let mut secrets = SecretReader::new(&path, &salt);
+    secrets.owners = owners;
+    let secrets = Arc::new(Mutex::new(secrets));
     let first = {
         let (path, secrets) = (path.clone(), secrets.clone());
         let work =
@@ -415,6 +426,7 @@ impl DirWatcher {
         // From now on, poll the alias files that this version names.
         found.fingerprint.aliases = found.secrets.alias_stamps.clone();
         found.notes.extend_from_slice(&found.secrets.alias_warnings);
+        (found.notes).extend_from_slice(&found.secrets.sharing_warnings);
         let path = self.path.display();
         let noted = self.current.as_ref().map(|used| &used.notes);
         if noted != Some(&found.notes) {
@@ -433,7 +445,7 @@ impl DirWatcher {
             }
         }
         metrics::gauge!("postroad_secrets_unusable").set(faults.len() as f64);
-        let credentials = self.with_previous_credentials(found.credentials());
+        let credentials = self.with_previous_credentials(&found);
         // Publish the credentials before the resources that reference them.
         self.credentials_tx.send_replace(Arc::new(credentials));
         let is_first = self.current.is_none();
@@ -460,14 +472,13 @@ impl DirWatcher {
 
     /// Adds the previous credentials that the catalog still references, so that queued mail of a
     /// removed domain can still log in to its smart host ([`Catalog::carry_over_from`]).
-    fn with_previous_credentials(
-        &self,
-        mut credentials: CredentialsBySecretName,
-    ) -> CredentialsBySecretName {
+    fn with_previous_credentials(&self, found: &DirSnapshot) -> CredentialsBySecretName {
+        let (mut credentials, refused) = (found.credentials(), &found.secrets.refused_credentials);
         let catalog = self.catalog_tx.borrow().clone().unwrap_or_default();
         let before = self.credentials_tx.borrow().clone();
         for name in catalog.smart_host_credential_names() {
             if credentials.get(name).is_none()
+                && !refused.iter().any(|one| one == name)
                 && let Some(former) = before.get(name)
             {
                 credentials.insert(name.to_owned(), former.clone());

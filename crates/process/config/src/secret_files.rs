@@ -13,12 +13,14 @@
 //! secrets/NAME/previousApiKey    still accepted while that key is rotated
 //! secrets/NAME/current, next     an EventSink's signing secrets; ca.crt is its receiver's CA
 //! secrets/NAME/aliases           a domain's aliases
+//! secrets/NAME/namespaces        the namespaces that may use the Secret
 //! ```
 //!
 //! Nodes get only hashes of accounts' passwords and API keys. If a Secret becomes unreadable, its
 //! last good content stays in use.
 
 mod aliases;
+mod owners;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -36,6 +38,7 @@ use sasl::api_key::{AccountTag, ApiKey, KEY_PREFIX};
 use sasl::{SALT_BYTES, ScramVerifier, Secret};
 
 pub use aliases::{AliasFileStamps, alias_file_path, alias_file_stamps};
+pub use owners::{SecretOwners, declared_namespaces};
 
 /// The subdirectory of a resource directory that holds one directory per Secret, with its keys as
 /// files.
@@ -51,6 +54,8 @@ const LOGIN_FILE_NAMES: [&str; 7] = [
     CertificateBody::CERTIFICATE_FILE_NAME,
     CertificateBody::KEY_FILE_NAME,
 ];
+/// Name of the file with a DKIM key in a Secret's directory.
+pub const PRIVATE_KEY_FILE_NAME: &str = "private.key";
 /// Name of the file with the user name in a Secret's directory.
 pub const USERNAME_FILE: &str = "username";
 /// Name of the file with the password in a Secret's directory.
@@ -264,6 +269,8 @@ pub fn file_stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
             .into_iter()
             .chain(AccountSecret::API_KEY_ENTRIES)
             .chain(WebhookSecrets::SECRET_FILE_NAMES)
+            // A Secret gets its owner when it appears, also if it holds only a DKIM key.
+            .chain([owners::NAMESPACES_FILE, PRIVATE_KEY_FILE_NAME])
             .map(move |name| dir.join(name))
     });
     let mut found: Vec<_> = files
@@ -287,6 +294,8 @@ pub struct SecretReader {
     /// The last good CA bundles, by the name of the Secret.
     ca_bundles: HashMap<String, CaBundle>,
     aliases: AliasLoader,
+    /// Who the Secrets belong to. While it is `None`, the next read allows every use.
+    pub owners: Option<SecretOwners>,
 }
 
 /// The result of reading the Secrets once.
@@ -303,6 +312,10 @@ pub struct LoadedSecrets {
     pub alias_faults: Vec<String>,
     /// Entries of alias files that are ignored or cannot work.
     pub alias_warnings: Vec<String>,
+    /// Secrets that namespaces share only because they already did.
+    pub sharing_warnings: Vec<String>,
+    /// The smart host credentials that their namespace may not use, as `namespace/name`.
+    pub refused_credentials: Vec<String>,
     /// The state of the alias files just before they were read.
     pub alias_stamps: AliasFileStamps,
     /// Whether some errors may be transient, so that the read should be retried.
@@ -321,13 +334,21 @@ impl SecretReader {
             sinks: HashMap::new(),
             ca_bundles: HashMap::new(),
             aliases: AliasLoader::default(),
+            owners: None,
         }
     }
 
     /// Reads the referenced Secrets, and completes the documents of accounts whose passwords are
-    /// stored there and of domains with alias files.
+    /// stored there and of domains with alias files. Removes references to other namespaces' Secrets.
     pub fn read(&mut self, compiled: &mut CompiledResources) -> LoadedSecrets {
-        let mut found = LoadedSecrets::default();
+        let refusals = SecretOwners::enforce(&mut self.owners, &self.resources, compiled);
+        let mut found = LoadedSecrets {
+            faults: refusals.of_accounts,
+            alias_faults: refusals.of_aliases,
+            sharing_warnings: refusals.warnings,
+            refused_credentials: refusals.credentials,
+            ..LoadedSecrets::default()
+        };
         let mut good = HashMap::new();
         let mut accounts = HashMap::new();
         let mut usernames = HashMap::new();
@@ -394,6 +415,7 @@ impl SecretReader {
         }
         aliases::load(&self.resources, &mut self.aliases, compiled, &mut found);
         found.edge_faults = found.faults.len();
+        found.faults.extend(refusals.of_delivery);
         for one in &compiled.credentials {
             let label = format!("smart host credentials {}", one.secret_name);
             if let Some(login) =
@@ -561,5 +583,7 @@ fn derive_account_salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_BYT
 
 #[cfg(test)]
 mod ca_tests;
+#[cfg(test)]
+mod owner_tests;
 #[cfg(test)]
 mod tests;

@@ -53,6 +53,7 @@ pub(crate) const UP_DATA_DIR: DataDirKind = DataDirKind {
         "pki",
         "queue-*",
         "seal",
+        "secret-owners.json*",
         "spools.json*",
         "tls",
         "up.json.new",
@@ -74,7 +75,7 @@ pub const QUEUE_DATA_DIR: DataDirKind = DataDirKind {
 /// The data directory of a delivery node.
 pub const DELIVERY_DATA_DIR: DataDirKind = DataDirKind {
     marker_file: "journal",
-    names: &["LOCK", "journal.new"],
+    names: &["LOCK", "journal.new", "secret-owners.json*"],
 };
 
 impl DataDirKind {

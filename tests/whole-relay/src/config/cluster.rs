@@ -16,15 +16,16 @@ pub(super) fn draw(draft: &mut Draft) {
     for tenant in TENANTS {
         if draft.has(tenant, "webhook", 50) {
             let url = format!("http://127.0.0.1:{}/{tenant}", draft.ports.webhooks);
+            let secret = format!("webhook-{tenant}");
             draft.add_file(
-                "secrets/webhook/current".into(),
+                format!("secrets/{secret}/current"),
                 "a signing secret that is long enough",
             );
             draft.add(
                 "EventSink",
                 tenant,
                 "events",
-                json!({"url": url, "secretName": "webhook"}),
+                json!({"url": url, "secretName": secret}),
             );
         }
     }

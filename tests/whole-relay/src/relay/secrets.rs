@@ -49,6 +49,8 @@ fn generate() -> Result<Secrets> {
     secrets
         .files
         .push((path.to_owned(), fs::read_to_string(dir.path().join(path))?));
+    // One key serves all tenants, because making one takes long.
+    (secrets.files).push(("secrets/dkim/namespaces".into(), TENANTS.join("\n")));
     for tenant in TENANTS {
         for name in ["app", "forms"] {
             let keys: Value =

@@ -340,18 +340,3 @@ fn provider_preset_supplies_unset_limits() {
     );
     assert_eq!(limits, (None, Some(10), Some(10_000)));
 }
-
-#[test]
-fn secret_file_shared_by_two_namespaces_causes_warning() {
-    let text = relay_domain_yaml("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
-        + &relay_domain_yaml(
-            "club",
-            "club",
-            &DOMAIN_WITH_SMART_HOSTS.replace("shop", "club"),
-        );
-    let warnings = format!("{:?}", compile_yaml(&text).unwrap().warnings);
-    assert!(
-        warnings.contains("also uses the credentials in secrets/one"),
-        "{warnings}"
-    );
-}

@@ -251,7 +251,7 @@ mod tests {
     }
 
     async fn bind(dir: &Path) -> (WatchedDir, StatusSocketServer) {
-        let files = watch_dir(dir.into(), CancellationToken::new()).await;
+        let files = watch_dir(dir.into(), None, CancellationToken::new()).await;
         let files = files.unwrap();
         (files.clone(), StatusSocketServer::bind(files).await)
     }

@@ -43,7 +43,10 @@ async fn accidental_change_keeps_previous_config_and_is_reported() {
     write(&dir, "one.yaml", &domain("one", "one.example"));
     write(&dir, "two.yaml", &domain("two", "two.example"));
     let stop = CancellationToken::new();
-    let mut updates = watch_dir(dir.clone(), stop.clone()).await.unwrap().catalog;
+    let mut updates = watch_dir(dir.clone(), None, stop.clone())
+        .await
+        .unwrap()
+        .catalog;
     let both = vec!["one.example", "two.example"];
     assert_eq!(
         current_domains_and_error(&mut updates),
@@ -127,7 +130,7 @@ async fn accidental_change_keeps_previous_config_and_is_reported() {
 #[tokio::test]
 async fn empty_directory_has_no_catalog_until_resources_appear() {
     let dir = tempfile::tempdir().unwrap();
-    let mut updates = watch_dir(dir.path().into(), CancellationToken::new())
+    let mut updates = watch_dir(dir.path().into(), None, CancellationToken::new())
         .await
         .unwrap()
         .catalog;
@@ -152,7 +155,7 @@ async fn invalid_first_version_fails_with_advice() {
         "{error}"
     );
     write(dir.path(), "d.yaml", &domain("d", "'a b'"));
-    let error = watch_dir(dir.path().into(), CancellationToken::new())
+    let error = watch_dir(dir.path().into(), None, CancellationToken::new())
         .await
         .err()
         .unwrap()
@@ -291,7 +294,7 @@ async fn removed_domain_keeps_its_smart_host_credentials() {
     let shop = domain("shop", "shop.example").replace("inbound: {}", &outbound);
     write(dir.path(), "shop.yaml", &shop);
     write(dir.path(), "one.yaml", &domain("one", "one.example"));
-    let mut watched = watch_dir(dir.path().into(), CancellationToken::new())
+    let mut watched = watch_dir(dir.path().into(), None, CancellationToken::new())
         .await
         .unwrap();
     let has_credential = |watched: &WatchedDir| {
@@ -359,7 +362,9 @@ async fn an_alias_file_outside_the_directory_is_watched() {
     let aliases = format!("one.example, aliases: {{files: [{{path: {path:?}}}]}}");
     write(dir.path(), "one.yaml", &domain("one", &aliases));
     let stop = CancellationToken::new();
-    let watched = watch_dir(dir.path().into(), stop.clone()).await.unwrap();
+    let watched = watch_dir(dir.path().into(), None, stop.clone())
+        .await
+        .unwrap();
     let count_and_faults = async || {
         let status = watched.refresh_and_get_status().await.unwrap();
         let catalog = watched.catalog.borrow().clone().unwrap();
