@@ -35,6 +35,8 @@ mod log_addresses;
 #[path = "up/looped.rs"]
 mod looped;
 mod manuals;
+#[path = "up/moved_domain.rs"]
+mod moved_domain;
 #[path = "up/preview.rs"]
 mod preview;
 #[path = "up/private_ca.rs"]

@@ -93,7 +93,7 @@ pub struct Catalog {
     pub(crate) token_issuer: Option<TokenIssuer>,
     pub(crate) inbound_by_domain: HashMap<Arc<str>, InboundDomainSettings>,
     /// Routes of removed domains. No new mail is accepted for them.
-    pub(crate) retired_routes: HashMap<Arc<str>, RemovedDomainRoute>,
+    pub(crate) retired_routes: HashMap<Arc<str>, Vec<RemovedDomainRoute>>,
     /// Networks that may send mail, sorted by most specific network, then by tenant and domain.
     /// Null-sender mail is attributed to the first match.
     pub(crate) allowed_senders: Vec<AllowedSenderNetwork>,
@@ -247,6 +247,7 @@ impl Catalog {
         let targets = self
             .retired_routes
             .values()
+            .flatten()
             .flat_map(|former| former.targets.iter());
         let hosts = self
             .former_senders
@@ -273,13 +274,11 @@ impl Catalog {
     /// node runs.
     #[must_use]
     pub fn carry_over_from(mut self, before: &Catalog, now_ms: u64) -> Catalog {
-        for (domain, former) in &before.retired_routes {
-            self.add_retired_route(domain, former.clone());
-        }
+        self.retired_routes.clone_from(&before.retired_routes);
         for (domain, inbound) in &before.inbound_by_domain {
-            if !self.inbound_by_domain.contains_key(domain) {
-                let targets = inbound.targets.clone();
-                self.add_retired_route(domain, RemovedDomainRoute::removed_at(now_ms, targets));
+            let live = self.inbound_by_domain.get(domain);
+            if live.is_none_or(|live| live.tenant != inbound.tenant) {
+                self.add_retired_route(domain, RemovedDomainRoute::removed_at(now_ms, inbound));
             }
         }
         self.carry_over_senders(before);

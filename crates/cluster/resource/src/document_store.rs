@@ -338,8 +338,7 @@ impl ConfigDocumentStore {
             .removed
             .record_removal(name, &former.tenant, since_ms);
         if let Some(inbound) = &former.inbound {
-            let targets = inbound.targets.clone();
-            catalog.add_retired_route(name, RemovedDomainRoute::removed_at(since_ms, targets));
+            catalog.add_retired_route(name, RemovedDomainRoute::removed_at(since_ms, inbound));
         }
         let Some(outbound) = &former.outbound else {
             return;

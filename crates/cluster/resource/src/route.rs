@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sasl::Mechanism;
 
 use crate::catalog::Catalog;
+use crate::domain_settings::InboundDomainSettings;
 use crate::kind::{OAuthCredential, SmartHostSpec};
 use crate::release::Additions;
 use crate::retired::RETIREMENT_GRACE_MS;
@@ -105,16 +106,25 @@ pub enum Route {
 /// The route of a removed domain, kept for mail still in the queue.
 #[derive(Clone, Debug)]
 pub(crate) struct RemovedDomainRoute {
+    pub tenant: Arc<str>,
     pub targets: Arc<[Target]>,
-    /// The route applies only to mail accepted up to this time, in Unix milliseconds.
-    pub until_ms: u64,
+    /// When the domain was removed, in Unix milliseconds.
+    pub since_ms: u64,
 }
 
 impl RemovedDomainRoute {
     /// Creates the route of a domain retired at `since_ms`.
-    pub(crate) fn removed_at(since_ms: u64, targets: Arc<[Target]>) -> RemovedDomainRoute {
-        let until_ms = since_ms.saturating_add(RETIREMENT_GRACE_MS);
-        RemovedDomainRoute { targets, until_ms }
+    pub(crate) fn removed_at(since_ms: u64, inbound: &InboundDomainSettings) -> RemovedDomainRoute {
+        RemovedDomainRoute {
+            tenant: inbound.tenant.clone(),
+            targets: inbound.targets.clone(),
+            since_ms,
+        }
+    }
+
+    /// Returns whether an edge may still have had the domain when it accepted mail at this time.
+    fn may_cover(&self, arrived_ms: u64) -> bool {
+        arrived_ms <= self.since_ms.saturating_add(RETIREMENT_GRACE_MS)
     }
 }
 
@@ -163,12 +173,13 @@ impl Catalog {
     /// Returns the route for mail accepted at `arrived_ms` (Unix milliseconds). A domain removed
     /// since then keeps its old route, because its MX records may loop back to the relay.
     pub fn route_for_arrival_time(&self, destination: &str, arrived_ms: u64) -> Route {
-        self.route_with_smart_hosts(destination, arrived_ms, None)
+        self.route_with_smart_hosts(destination, (arrived_ms, None), None)
     }
 
     /// Returns the route for mail to `destination` that was accepted at `arrived_ms` (Unix
     /// milliseconds). Smart hosts that `tenant` declared for `sender_domain` (lowercase A-labels)
-    /// take precedence over the pool's.
+    /// take precedence over the pool's. If the destination has passed to another tenant since then,
+    /// the mail keeps its route to the former one's servers.
     pub fn route_for_sender(
         &self,
         destination: &str,
@@ -177,20 +188,25 @@ impl Catalog {
         sender_domain: Option<&str>,
     ) -> Route {
         let own = sender_domain.and_then(|domain| self.smart_hosts_from(tenant, domain));
-        self.route_with_smart_hosts(destination, arrived_ms, own)
+        self.route_with_smart_hosts(destination, (arrived_ms, Some(tenant)), own)
     }
 
     fn route_with_smart_hosts(
         &self,
         destination: &str,
-        arrived_ms: u64,
+        (arrived_ms, tenant): (u64, Option<&str>),
         own: Option<&Arc<[SmartHost]>>,
     ) -> Route {
         let declared = self.inbound_settings_for(destination);
-        let former = self.retired_route(destination);
-        let former = former.filter(|former| arrived_ms <= former.until_ms);
-        let targets = declared.map(|inbound| &inbound.targets);
-        let targets = targets.or_else(|| former.map(|former| &former.targets));
+        let latest = || {
+            let all = self.retired_routes_for(destination).iter();
+            all.filter(|it| it.may_cover(arrived_ms))
+                .max_by_key(|it| it.since_ms)
+        };
+        let former = tenant.and_then(|it| self.route_of_former_owner(destination, arrived_ms, it));
+        let targets = (former.map(|former| &former.targets))
+            .or_else(|| declared.map(|inbound| &inbound.targets))
+            .or_else(|| latest().map(|former| &former.targets));
         match targets {
             Some(targets) if !targets.is_empty() => Route::Targets(targets.clone()),
             // An inbound domain without targets is routed by MX, never through a smart host, which
@@ -265,21 +281,71 @@ impl Catalog {
         names.into_iter().filter(|name| !name.ends_with('/'))
     }
 
-    /// Returns the retired route of a domain, or of a wildcard that covers it.
-    fn retired_route(&self, domain: &str) -> Option<&RemovedDomainRoute> {
+    /// Returns the retired routes of a domain, or of a wildcard that covers it: one for each tenant.
+    fn retired_routes_for(&self, domain: &str) -> &[RemovedDomainRoute] {
         if self.retired_routes.is_empty() {
-            return None;
+            return &[];
         }
-        let own = self.retired_routes.get(domain);
-        own.or_else(|| wildcards_of(domain).find_map(|one| self.retired_routes.get(one.as_str())))
+        let wider = || wildcards_of(domain).find_map(|one| self.retired_routes.get(one.as_str()));
+        (self.retired_routes.get(domain).or_else(wider)).map_or(&[], Vec::as_slice)
     }
 
-    /// Records the route of a removed domain. The latest removal wins.
+    /// Returns the route of the tenant that had `destination` when `tenant`'s mail was accepted,
+    /// unless the domain's present owner may have that mail.
+    fn route_of_former_owner(
+        &self,
+        destination: &str,
+        arrived_ms: u64,
+        tenant: &str,
+    ) -> Option<&RemovedDomainRoute> {
+        let all = self.retired_routes_for(destination);
+        if all.is_empty() {
+            return None;
+        }
+        let owner = self.inbound_settings_for(destination).map(|it| &*it.tenant);
+        let own = (all.iter()).find(|it| *it.tenant == *tenant && it.may_cover(arrived_ms));
+        let then = || {
+            let later = all.iter().filter(|it| arrived_ms <= it.since_ms);
+            later.min_by_key(|it| it.since_ms)
+        };
+        let former = own.or_else(then)?;
+        (owner != Some(tenant) && owner != Some(&former.tenant)).then_some(former)
+    }
+
+    /// Returns whether mail that was accepted for `tenant`'s inbound domain `destination` has no
+    /// route, because the domain is now another tenant's and the former servers are not known.
+    pub fn has_lost_route(&self, destination: &str, arrived_ms: u64, tenant: &str) -> bool {
+        let inbound = self.inbound_settings_for(destination);
+        inbound.is_some_and(|it| *it.tenant != *tenant)
+            && (self.route_of_former_owner(destination, arrived_ms, tenant)).is_none()
+    }
+
+    /// Returns whether a report about mail that `tenant` has sent from `domain` would now reach
+    /// another tenant's servers, because the domain has passed to that tenant.
+    pub fn has_lost_sender_domain(&self, tenant: &str, domain: &str) -> bool {
+        let Some(now) = (self.inbound_settings_for(domain)).filter(|it| *it.tenant != *tenant)
+        else {
+            return false;
+        };
+        let is_same_route = |former: &RemovedDomainRoute| {
+            *former.tenant == *tenant && !now.targets.is_empty() && former.targets == now.targets
+        };
+        self.outbound_settings_for(tenant, domain).is_none()
+            && !self.retired_routes_for(domain).iter().any(is_same_route)
+    }
+
+    /// Returns whether `domain` is known to have been an inbound domain of `tenant`.
+    pub fn was_inbound_domain_of(&self, tenant: &str, domain: &str) -> bool {
+        (self.retired_routes_for(domain).iter()).any(|it| *it.tenant == *tenant)
+    }
+
+    /// Records the route of a removed domain. A tenant's latest removal wins.
     pub(crate) fn add_retired_route(&mut self, domain: &Arc<str>, former: RemovedDomainRoute) {
-        let kept = self.retired_routes.entry(domain.clone());
-        let kept = kept.or_insert_with(|| former.clone());
-        if kept.until_ms < former.until_ms {
-            *kept = former;
+        let all = self.retired_routes.entry(domain.clone()).or_default();
+        match all.iter_mut().find(|kept| kept.tenant == former.tenant) {
+            Some(kept) if kept.since_ms < former.since_ms => *kept = former,
+            Some(_) => {}
+            None => all.push(former),
         }
     }
 

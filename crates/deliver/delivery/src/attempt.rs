@@ -128,6 +128,17 @@ impl DeliveryItem {
         message.is_some_and(|message| message.has_principal || message.is_report)
     }
 
+    /// Returns whether the item can only have been accepted because its destination was an inbound
+    /// domain of its tenant.
+    pub(crate) fn was_accepted_as_inbound(&self) -> bool {
+        let is_from_outside = self.handout.message.as_ref().is_some_and(|message| {
+            !message.is_archive && message.class != resource::BOUNCE_MAIL_CLASS
+        });
+        is_from_outside
+            && !self.has_trusted_sender()
+            && (self.addressed_domain()).is_none_or(|domain| domain.as_str() == self.destination())
+    }
+
     /// Returns whether the item is mail that the relay itself added, which a used-up warm-up
     /// allowance must not stop and which takes nothing from the tenants' allowance.
     pub(crate) fn is_exempt_from_warm_up(&self) -> bool {

@@ -111,6 +111,13 @@ impl OwnMailRouter for CatalogRouter {
         }
     }
 
+    fn has_lost_domain(&self, tenant: &str, sender: &Mailbox, is_rewritten: bool) -> bool {
+        let domain = sender.destination();
+        // A filter may send bounces to a domain that the tenant never had.
+        self.catalog.has_lost_sender_domain(tenant, domain.as_str())
+            && (!is_rewritten || self.catalog.was_inbound_domain_of(tenant, domain.as_str()))
+    }
+
     fn admit_dsn(&self, to: &Mailbox, now: Instant) -> bool {
         if !policy::is_srs_recipient(&self.catalog, to) {
             return true;
@@ -144,7 +151,8 @@ impl OwnMailRouter for CatalogRouter {
                 .is_some();
         let of_domain = || {
             let address = Mailbox::parse(&format!("postmaster@{domain}"), false);
-            address.ok().filter(|_| is_declared)
+            let is_lost = self.has_lost_domain(tenant, sender, true);
+            address.ok().filter(|_| is_declared && !is_lost)
         };
         let declared = self
             .catalog

@@ -24,6 +24,12 @@ pub trait OwnMailRouter: Debug + Send + Sync {
     /// that a client of the relay submitted from that address.
     fn route(&self, to: &Mailbox, is_own_sender: bool) -> OwnMailRoute;
 
+    /// Returns whether the domain of `sender` has passed to another tenant since `tenant` sent from
+    /// it. `is_rewritten` means that a rule or a filter chose the address.
+    fn has_lost_domain(&self, _tenant: &str, _sender: &Mailbox, _is_rewritten: bool) -> bool {
+        false
+    }
+
     /// Counts a DSN about mail from outside. Returns false if `to` is an SRS address that has had
     /// its share: anyone who knows that address can use it as a sender.
     fn admit_dsn(&self, to: &Mailbox, now: Instant) -> bool;

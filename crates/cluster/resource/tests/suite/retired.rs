@@ -211,3 +211,44 @@ fn domain_removed_from_directory_keeps_its_route() {
         Some("192.0.2.8")
     );
 }
+
+#[test]
+fn queued_mail_does_not_follow_a_domain_to_another_tenant() {
+    let spec = |host: u8| SHOP_DOMAIN_SPEC.replace("192.0.2.7", &format!("192.0.2.{host}"));
+    let load = |tenant, host| {
+        let files = vec![("a.yaml".to_owned(), domain_yaml(tenant, "d", &spec(host)))];
+        compile_files_to_catalog(files).expect("good")
+    };
+    let reloaded = load("new", 9).carry_over_from(&load("old", 7), 7);
+    let retired = retired_document(&relay_domain_document("old", "d", &spec(7)));
+    let live = relay_domain_document("new", "d", &spec(9));
+    let applied = apply_documents(&mut ConfigDocumentStore::default(), &[&retired, &live]);
+    let late = 8 + RETIREMENT_GRACE_MS;
+    for catalog in [reloaded, applied] {
+        for (tenant, arrived_ms, expected) in [
+            ("old", 1, "192.0.2.7"),
+            ("old", 8, "192.0.2.7"),
+            ("third", 1, "192.0.2.7"),
+            ("third", 8, "192.0.2.9"),
+            ("new", 1, "192.0.2.9"),
+            ("old", late, "192.0.2.9"),
+        ] {
+            let route = catalog.route_for_sender("shop.example", arrived_ms, tenant, None);
+            let Route::Targets(targets) = route else {
+                panic!("{route:?}");
+            };
+            assert_eq!(
+                targets[0].host.to_string(),
+                expected,
+                "{tenant} {arrived_ms}"
+            );
+        }
+        assert!(!catalog.has_lost_route("shop.example", 1, "old"));
+        assert!(catalog.has_lost_sender_domain("old", "shop.example"));
+        assert!(!catalog.has_lost_sender_domain("new", "shop.example"));
+    }
+    let restarted = load("new", 9);
+    assert!(restarted.has_lost_route("shop.example", 1, "old"));
+    let renamed = load("new", 7).carry_over_from(&load("old", 7), 7);
+    assert!(!renamed.has_lost_sender_domain("old", "shop.example"));
+}

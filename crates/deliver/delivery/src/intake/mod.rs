@@ -144,6 +144,18 @@ impl LeasedItemIntake {
             },
         };
 
+        if catalog
+            .is_some_and(|it| it.has_lost_route(&destination, work.arrived_ms(), work.tenant()))
+            && destination == work.destination()
+            && work.was_accepted_as_inbound()
+        {
+            return Err(NotRouted::Failed(format!(
+                "{destination} has passed to another tenant since this mail was accepted, and its \
+                 former servers are not known; to deliver the mail, declare the domain in the \
+                 namespace {} again",
+                work.tenant()
+            )));
+        }
         let is_by_sender = catalog.is_some_and(Catalog::routes_by_sender);
         let sending_domain = match original_sender {
             None if is_by_sender => self.sending_domain(work).await?,
@@ -250,6 +262,14 @@ impl LeasedItemIntake {
                 suppressed: true,
                 ..delivered(text)
             },
+            FeedbackDisposition::Forward(sender)
+                if catalog.has_lost_sender_domain(work.tenant(), sender.destination().as_str()) =>
+            {
+                v1::RecipientResult {
+                    suppressed: true,
+                    ..delivered("not forwarded: the sender's domain has passed to another tenant")
+                }
+            }
             FeedbackDisposition::Forward(sender) if self.queue_forwards(catalog, work, &sender) => {
                 v1::RecipientResult {
                     forward_to: sender.to_string(),

@@ -240,3 +240,29 @@ async fn silent_hosts_of_one_tenant_leave_a_connection_for_another() {
     );
     assert_eq!(open(), 7);
 }
+
+#[tokio::test]
+async fn inbound_mail_waits_rather_than_reach_the_new_owner_of_its_domain() {
+    let mut env = TestEnv::new().await;
+    let spec = "domain: moved.test, inbound: {targets: [{host: store.test, port: PORT}]}";
+    env.load_manifests(&resource_yaml("RelayDomain", "new", "moved", spec));
+    env.start_host("store.test", accept_all_commands).await;
+    let node = env.start_node(env.node_config()).await;
+    for (tenant, has_principal, expected) in [
+        ("old", false, Deferred),
+        ("new", false, Delivered),
+        ("old", true, Delivered),
+    ] {
+        let id = env
+            .queue
+            .append_customized("moved.test", &["x"], SAMPLE_MESSAGE, |it| {
+                let message = it.message.as_mut().unwrap();
+                (message.tenant, message.has_principal) = (tenant.into(), has_principal);
+            });
+        assert_eq!(
+            verdicts(&env.queue.wait_for_results(id, 0).await),
+            [expected]
+        );
+    }
+    node.shut_down().await;
+}

@@ -28,6 +28,9 @@ const ROUTE_BYTES_MAX: usize = 64 << 10;
 /// to the address as given, because the table may be missing for good.
 const ROUTE_WAIT_MS_MAX: u64 = 60 * 60 * 1000;
 
+/// Why a DSN is refused if the router says that its tenant has lost the sender's domain.
+const LOST_DOMAIN_TEXT: &str = "the sender's domain has passed to another tenant";
+
 /// Where the DSNs about one message go.
 pub(super) struct DsnAddress {
     pub(super) to: Mailbox,
@@ -155,13 +158,28 @@ impl Leader {
     ) -> Option<DsnAddress> {
         let to = Mailbox::parse(&message.return_path, true).ok();
         let to = to.filter(|_| !message.is_dsn)?;
+        let annotations = Annotations::load(id, message, rows);
         // Mail for another tenant's inbound domain has no principal, but names its submitter.
-        let is_own_sender = !message.origin.principal.is_empty()
-            || Annotations::load(id, message, rows)
-                .is_some_and(|it| !it.submitter_tenant.is_empty())
-            || (message_items(id, message, rows).iter())
-                .any(|(_, item)| !item.principal(message).is_empty());
-        Some(self.address(to, is_own_sender, rows.shard_state().active_version()))
+        let named = annotations.as_ref().map(|it| it.submitter_tenant.clone());
+        let submitter = (!message.origin.principal.is_empty())
+            .then(|| message.tenant.clone())
+            .or(named.filter(|tenant| !tenant.is_empty()))
+            .or_else(|| {
+                let items = message_items(id, message, rows);
+                let (_, own) = (items.iter()).find(|(_, it)| !it.principal(message).is_empty())?;
+                Some(own.tenant(message).clone())
+            });
+        let mut address =
+            self.address(to, submitter.is_some(), rows.shard_state().active_version());
+        let is_rewritten = annotations.is_some_and(|it| !it.original_sender.is_empty());
+        if let (Some(tenant), Some(router)) = (submitter, &self.policy.reports.router)
+            && router.has_lost_domain(&tenant, &address.to, is_rewritten)
+        {
+            // RFC 3463 X.1.6: destination mailbox has moved, no forwarding address.
+            address.route =
+                OwnMailRoute::Items(vec![address.refused_item("5.1.6", LOST_DOMAIN_TEXT)]);
+        }
+        Some(address)
     }
 
     /// Returns whether a message's DSN must wait until its route is known. The timer scan finds it
@@ -334,7 +352,10 @@ impl Leader {
         let Some(Ok(sender)) = subject.own_sender.map(|it| Mailbox::parse(it, true)) else {
             return;
         };
-        let postmaster = router.postmaster_to_notify(tenant, &sender, now);
+        // The postmaster of a lost domain is its new owner's.
+        let is_lost = result.is_some_and(|it| &*it.text == LOST_DOMAIN_TEXT);
+        let postmaster = (router.postmaster_to_notify(tenant, &sender, now))
+            .filter(|it| !is_lost || it.destination() != sender.destination());
         let outcome = postmaster.as_ref().map_or("limited", |_| "queued");
         metrics::counter!("postroad_postmaster_notices_total", "outcome" => outcome).increment(1);
         let Some(postmaster) = postmaster else {
