@@ -290,6 +290,37 @@ async fn a_tenants_large_calls_are_complete_but_use_small_log_entries() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_tenants_watches_are_limited_and_leave_room_for_anothers() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut queue, _edge) = start_queue_with_tenant(dir.path()).await?;
+    // Several connections, so that HTTP/2's limit on streams is not what stops the tenant.
+    let mut watches = Vec::new();
+    for _ in 0..4 {
+        let records = queue.client_for_role("shop")?.records_client();
+        for _ in 0..64 {
+            watches.push(records.watch_keys(0, "suppression/shop/".into()).await?);
+        }
+    }
+    let tls = Arc::new(NodeTls::load(&dir.path().join("admin"))?);
+    let endpoint = grpc_endpoint(&queue.endpoints()[0])?;
+    let channel = endpoint.connect_with_connector_lazy(QueueTlsConnector::new(tls));
+    let mut records = rpc::grpc::records_client::RecordsClient::new(channel);
+    for (tenant, refusal) in [("shop", Some(Code::ResourceExhausted)), ("bank", None)] {
+        let mut request = Request::new(v1::WatchRecordsRequest {
+            shard: 0,
+            prefix: format!("suppression/{tenant}/").into(),
+        });
+        request
+            .metadata_mut()
+            .insert(TENANT_HEADER, tenant.parse()?);
+        let answer = records.watch(request).await;
+        assert_eq!(answer.err().map(|status| status.code()), refusal);
+    }
+    drop(watches);
+    Ok(queue.stop_node(1).await??)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_edge_with_read_access_may_only_drop_mail() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut queue, edge) = start_queue_with_tenant(dir.path()).await?;

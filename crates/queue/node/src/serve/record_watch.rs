@@ -10,6 +10,7 @@ use queue::RecordChanges;
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 use tokio::sync::mpsc;
 use tonic::Status;
+use turns::Turn;
 
 use super::{GrpcServices, ResponseStream};
 use crate::caller::Caller;
@@ -23,6 +24,8 @@ struct RecordWatch {
     shard: u32,
     prefix: Bytes,
     caller: Caller,
+    /// A tenant's place among the open watches.
+    _turn: Option<Turn>,
     /// The last key covered by the pages sent so far. `None` once the listing is complete.
     listed_up_to: Option<Bytes>,
     to: mpsc::Sender<Result<v1::WatchRecordsResponse, Status>>,
@@ -34,12 +37,14 @@ impl GrpcServices {
         shard: u32,
         prefix: Bytes,
         caller: Caller,
+        turn: Option<Turn>,
     ) -> ResponseStream<v1::WatchRecordsResponse> {
         let (to, stream) = mpsc::channel(RESPONSE_BUFFER_SIZE);
         let watch = RecordWatch {
             shard,
             prefix,
             caller,
+            _turn: turn,
             listed_up_to: Some(Bytes::new()),
             to,
         };

@@ -149,7 +149,21 @@ impl Records for GrpcServices {
         let caller = caller_of(&request);
         let v1::WatchRecordsRequest { shard, prefix } = request.into_inner();
         check_key_length_and_scope(scope.as_deref(), &prefix)?;
-        Ok(Response::new(self.watch_records(shard, prefix, caller)))
+        let turn = match scope {
+            Some(_) => {
+                let turn = self
+                    .turns
+                    .record_watches
+                    .take_bounded(caller.share(), 0)
+                    .await;
+                let text = "too many record watches are open on this queue node; close some";
+                Some(turn.ok_or_else(|| Status::resource_exhausted(text))?)
+            }
+            None => None,
+        };
+        Ok(Response::new(
+            self.watch_records(shard, prefix, caller, turn),
+        ))
     }
 
     async fn unsubscribe(

@@ -34,6 +34,8 @@ pub(crate) struct StateThreadTurns {
     pub(super) writes: Turns,
     /// Everybody's record reads. Excess reads wait here, so that they do not delay mail.
     pub(super) record_reads: Turns,
+    /// Tenants' open watches of records. Each buffers pages of keys, and nothing waits for one.
+    pub(super) record_watches: Turns,
 }
 
 impl Default for StateThreadTurns {
@@ -42,6 +44,7 @@ impl Default for StateThreadTurns {
             queries: Turns::new(1, 1),
             writes: Turns::new(2, 2),
             record_reads: Turns::new(8, 4),
+            record_watches: Turns::new(256, 64),
         }
     }
 }
