@@ -8,6 +8,7 @@ mod event;
 mod filter;
 mod json;
 mod labels;
+mod lazy_json;
 mod ledger;
 mod names;
 mod provider;
@@ -27,6 +28,7 @@ pub use event::{
 };
 pub use filter::{EventFilter, trim_angle_brackets};
 pub use labels::EventLabels;
+pub use lazy_json::LazyJson;
 pub use ledger::ReplayedQueueState;
 pub use message::Reason;
 pub use names::parse_reported_id;

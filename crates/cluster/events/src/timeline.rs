@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, Verdict};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::text::{format_duration, format_event_detail, format_reply, format_time, non_empty_or};
-use crate::{Event, EventDetail, EventFilter, EventKind, EventLabels, SendOptionsJson, queued};
+use crate::{
+    Event, EventDetail, EventFilter, EventKind, EventLabels, LazyJson, SendOptionsJson, queued,
+};
 
 /// Tells the sender of a message why [`Timeline::other_tenants`] is set.
 pub const OTHER_TENANTS_NOTE: &str = "recipients in another tenant's domain are not shown and \
@@ -251,18 +253,19 @@ impl Timeline {
     }
 
     /// Returns the timeline as JSON.
-    pub fn to_json(&self) -> Value {
-        let list = |events: &[Event]| events.iter().map(Event::to_json).collect::<Value>();
+    pub fn to_json(&self) -> LazyJson<'_> {
         let recipients = self.recipients.iter().map(|((item, address), recipient)| {
             let (status, verdict) = recipient.status_and_explanation(self.now_ms);
-            json!({ "item": item, "address": address, "status": status, "verdict": verdict,
-                    "redirected_to": recipient.redirected_to(), "events": list(&recipient.events),
-                    "original_address": recipient.original_address() })
+            let fields = json!({
+                "item": item, "address": address, "status": status, "verdict": verdict,
+                "redirected_to": recipient.redirected_to(),
+                "original_address": recipient.original_address(),
+            });
+            LazyJson::object(fields, [("events", LazyJson::events(&recipient.events))])
         });
         let mut all = json!({
             "message": self.message.to_string(), "state": self.queued_or_finished(),
-            "recipients": recipients.collect::<Value>(),
-            "gaps": list(&self.gaps), "truncated": self.truncated,
+            "gaps": self.gaps, "truncated": self.truncated,
         });
         if self.other_tenants {
             all["other_tenants"] = true.into();
@@ -273,7 +276,7 @@ impl Timeline {
             &self.original_sender,
         )
         .add_to(&mut all);
-        all
+        LazyJson::object(all, [("recipients", LazyJson::Array(recipients.collect()))])
     }
 }
 
@@ -458,7 +461,7 @@ mod tests {
             ([Accepted, Held, Dropped], "dropped", "dropped"),
         ] {
             let timeline = Timeline::new(Ulid::nil(), kinds.map(sample_event).into(), 9);
-            assert_eq!(timeline.to_json()["recipients"][0]["status"], status);
+            assert_eq!(json!(timeline.to_json())["recipients"][0]["status"], status);
             assert_eq!(timeline.overall_outcome(), ending);
         }
     }
@@ -528,9 +531,8 @@ mod tests {
                 ..EventFilter::default()
             };
             let timeline = Timeline::new(Ulid::nil(), Vec::new(), 9);
-            let found = timeline
-                .with_queue_state(&response, &filter, now_ms)
-                .to_json();
+            let found = timeline.with_queue_state(&response, &filter, now_ms);
+            let found = json!(found.to_json());
             json!([found["recipients"][0]["status"], found["tags"]])
         };
         assert_eq!(seen_by("shop", 8_999), json!(["scheduled", ["receipt"]]));

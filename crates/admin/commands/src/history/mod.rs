@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 mod accounts;
+pub mod json;
 pub mod log;
 pub mod report;
 pub mod timeline;

@@ -3,18 +3,18 @@
 use admin_client::connect;
 use admin_client::history::{event_filter_from_flags, parse_queue_id};
 use events::text::format_event_detail;
-use events::{Event, EventFilter, EventKind, Timeline};
+use events::{Event, EventFilter, EventKind, LazyJson, Timeline};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::Ulid;
 use rpc::QueueClient;
 use rpc::client::HISTORY_EVENTS_MAX;
-use serde_json::{Value, json};
+use serde_json::json;
 use settings::Output;
 use settings::history::Trace;
 use terminal::Failure;
-use terminal::out::print_json;
 use terminal::table::sanitize_for_terminal;
 
+use super::json::print_lazy_json;
 use super::timeline::{format_heading, format_recipients};
 
 /// Events searched for each wanted message: more than one recipient gets in five days of retries.
@@ -85,9 +85,9 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     gaps.extend(empty.into_iter().flat_map(|timeline| timeline.gaps));
 
     if settings.output == Output::Json {
-        let messages: Value = timelines.iter().map(Timeline::to_json).collect();
-        let gaps: Value = gaps.iter().map(Event::to_json).collect();
-        print_json(&json!({ "messages": messages, "gaps": gaps, "more": more }));
+        let messages = LazyJson::Array(timelines.iter().map(Timeline::to_json).collect());
+        let fields = json!({ "gaps": gaps, "more": more });
+        print_lazy_json(&LazyJson::object(fields, [("messages", messages)]));
     } else {
         let mut parts: Vec<String> = timelines
             .iter()

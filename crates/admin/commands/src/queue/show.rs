@@ -6,17 +6,18 @@ use std::time::Duration;
 use admin_client::content::ContentStream;
 use admin_client::item::{attempt_count, format_item_number, next_attempt_unix_ms, reason, sender};
 use admin_client::{admin_user_name, connect, item};
-use events::{EventFilter, EventLabels, OTHER_TENANTS_NOTE, SendOptionsJson, Timeline};
+use events::{EventFilter, EventLabels, LazyJson, OTHER_TENANTS_NOTE, SendOptionsJson, Timeline};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 use settings::Output;
 use terminal::Failure;
-use terminal::out::{self, print_json};
+use terminal::out;
 use terminal::table::{format_relative_time, format_size, sanitize_for_terminal};
 use util::clock::unix_ms;
 
+use crate::history::json::print_lazy_json;
 use crate::history::timeline::{format_recipients, format_send_options};
 
 /// Timeout for the event history query, so that a slow history does not hold up the output.
@@ -47,14 +48,7 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
         response.finished = timeline.overall_outcome().into();
     }
     match settings.output {
-        Output::Json => {
-            let mut json = message_json(message, &response);
-            json["timeline"] = timeline.as_ref().map_or(Value::Null, Timeline::to_json);
-            if response.other_tenants {
-                json["other_tenants"] = true.into();
-            }
-            print_json(&json);
-        }
+        Output::Json => print_lazy_json(&message_json(message, &response, timeline.as_ref())),
         Output::Table => {
             print_message(message, &response);
             match &timeline {
@@ -196,7 +190,11 @@ fn format_recipient_line(recipient: &ShownRecipient) -> String {
     }
 }
 
-fn message_json(message: Ulid, response: &ShowResponse) -> Value {
+fn message_json<'a>(
+    message: Ulid,
+    response: &'a ShowResponse,
+    timeline: Option<&'a Timeline>,
+) -> LazyJson<'a> {
     let recipients: Vec<Value> = response
         .recipients
         .iter()
@@ -222,23 +220,30 @@ fn message_json(message: Ulid, response: &ShowResponse) -> Value {
             "client_address": origin.client_address, "helo": origin.helo, "edge": origin.edge,
         })
     });
-    let items = response.items.iter().map(|item| {
-        let is_submitter = item.tenant == response.submitter_tenant;
-        let recipients = recipients_of(item, response).map(|recipient| recipient.address.clone());
-        item::to_json(&ItemSummary {
-            recipients: recipients.collect(),
-            labels: response.labels.as_ref().filter(|_| is_submitter).cloned(),
-            ..item.clone()
-        })
-    });
+    let defer = |item| LazyJson::Deferred(Box::new(move || item_json(item, response)));
+    let items = LazyJson::Array(response.items.iter().map(defer).collect());
     let mut all = json!({
         "message": message.to_string(), "finished": response.finished, "origin": origin,
-        "items": items.collect::<Vec<_>>(), "recipients": recipients,
+        "recipients": recipients,
     });
     let labels = EventLabels::from_wire(response.labels.as_ref());
     let send_at_ms = response.items.first().map_or(0, |item| item.send_at_ms);
     SendOptionsJson::new(labels.as_deref(), send_at_ms, &response.original_sender).add_to(&mut all);
-    all
+    if response.other_tenants {
+        all["other_tenants"] = true.into();
+    }
+    let timeline = timeline.map_or(LazyJson::Value(Value::Null), Timeline::to_json);
+    LazyJson::object(all, [("items", items), ("timeline", timeline)])
+}
+
+fn item_json(item: &ItemSummary, response: &ShowResponse) -> Value {
+    let is_submitter = item.tenant == response.submitter_tenant;
+    let recipients = recipients_of(item, response).map(|recipient| recipient.address.clone());
+    item::to_json(&ItemSummary {
+        recipients: recipients.collect(),
+        labels: response.labels.as_ref().filter(|_| is_submitter).cloned(),
+        ..item.clone()
+    })
 }
 
 /// Prints a message: escaped on a terminal, and byte for byte elsewhere.
