@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::Api;
-use resource::{NAMESPACE_NAME_LABEL, Switch};
+use resource::{AllowedSource, Listener, NAMESPACE_NAME_LABEL, Switch};
 use serde_json::{Value, json};
 
 use crate::context::ControllerContext;
@@ -21,7 +21,7 @@ pub async fn apply(
     name: &PoolIdentity,
     owners: &Value,
     wanted: Switch,
-    listeners: &[u16],
+    listeners: &[Listener],
 ) -> Result<(), Error> {
     let policies: Api<NetworkPolicy> = Api::namespaced(context.client.clone(), &name.namespace);
     match wanted {
@@ -39,17 +39,24 @@ pub async fn apply(
 fn build_network_policy(
     name: &PoolIdentity,
     owners: &Value,
-    listeners: &[u16],
+    listeners: &[Listener],
     operator_namespace: &str,
 ) -> Value {
     let port = |number: u16| json!({"protocol": "TCP", "port": number});
     let mut ingress = vec![json!({"ports": [port(ADMIN_PORT)]})];
     match name.component {
         PoolRole::Edge => {
-            let ports: Vec<Value> = listeners.iter().map(|number| port(*number)).collect();
-            if !ports.is_empty() {
-                // SMTP and HTTP clients may connect from anywhere.
-                ingress.push(json!({"ports": ports}));
+            let (open, restricted): (Vec<_>, Vec<_>) = listeners
+                .iter()
+                .partition(|listener| listener.allowed_sources.is_empty());
+            // A rule without `from` admits everyone, and one without `ports` does so on all ports.
+            if !open.is_empty() {
+                let ports = open.iter().map(|listener| port(listener.container_port()));
+                ingress.push(json!({"ports": Vec::from_iter(ports)}));
+            }
+            for listener in restricted {
+                let from = Vec::from_iter(listener.allowed_sources.iter().map(policy_peer));
+                ingress.push(json!({"from": from, "ports": [port(listener.container_port())]}));
             }
         }
         PoolRole::Delivery => {}
@@ -77,11 +84,22 @@ fn build_network_policy(
     })
 }
 
+fn policy_peer(source: &AllowedSource) -> Value {
+    match &source.network {
+        Some(network) => json!({"ipBlock": {"cidr": network}}),
+        // Both selectors of one peer must match.
+        None => json!({
+            "namespaceSelector": {"matchLabels": {NAMESPACE_NAME_LABEL: source.namespace}},
+            "podSelector": {"matchLabels": source.pod_labels.clone().unwrap_or_default()},
+        }),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn sample_network_policy(component: PoolRole, listeners: &[u16]) -> Value {
+    fn sample_network_policy(component: PoolRole, listeners: &[Listener]) -> Value {
         let name = PoolIdentity {
             namespace: "mail".into(),
             cluster: "postroad".into(),
@@ -100,10 +118,32 @@ mod tests {
             .collect()
     }
 
+    fn listener(port: u16, sources: Value) -> Listener {
+        let listener =
+            json!({"name": "a", "protocol": "SMTP", "port": port, "allowedSources": sources});
+        serde_json::from_value(listener).unwrap()
+    }
+
+    #[test]
+    fn a_listener_with_sources_is_open_only_to_them() {
+        let sources =
+            json!([{"network": "10.0.0.0/8"}, {"namespace": "a", "podLabels": {"b": "c"}}]);
+        let policy = sample_network_policy(PoolRole::Edge, &[listener(25, sources)]);
+        assert_eq!(public_ports(&policy), [9090]);
+        let pods = json!({
+            "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "a"}},
+            "podSelector": {"matchLabels": {"b": "c"}},
+        });
+        let from = json!([{"ipBlock": {"cidr": "10.0.0.0/8"}}, pods]);
+        let rule = json!({"from": from, "ports": [{"protocol": "TCP", "port": 2525}]});
+        assert_eq!(policy["spec"]["ingress"][1], rule);
+    }
+
     #[test]
     fn only_listener_and_admin_ports_are_public() {
+        let listeners = [25, 465].map(|port| listener(port, json!([])));
         assert_eq!(
-            public_ports(&sample_network_policy(PoolRole::Edge, &[2525, 2965])),
+            public_ports(&sample_network_policy(PoolRole::Edge, &listeners)),
             [9090, 2525, 2965]
         );
         assert_eq!(

@@ -285,6 +285,40 @@ spec:
                 items:
                   description: A port that mail is accepted on.
                   properties:
+                    allowedSources:
+                      description: |-
+                        Who may connect to this port. Absent or empty: everyone. On Kubernetes, the list goes into
+                        the pool's NetworkPolicy. If it has only networks, the nodes enforce it too.
+                      items:
+                        description: A network, or pods of one namespace, that may connect to a listener.
+                        properties:
+                          namespace:
+                            description: |-
+                              A namespace whose pods may connect. Kubernetes only; the network plugin must enforce
+                              NetworkPolicies.
+                            maxLength: 63
+                            minLength: 1
+                            pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                            type: string
+                          network:
+                            description: >-
+                              A network in CIDR notation. Behind a proxy, this is the proxy's network, not
+                              its clients'.
+                            maxLength: 49
+                            type: string
+                          podLabels:
+                            additionalProperties:
+                              maxLength: 4096
+                              type: string
+                            description: Labels that the pods of `namespace` must have.
+                            maxProperties: 64
+                            type: object
+                        type: object
+                        x-kubernetes-validations:
+                        - message: set either network, or namespace with optional podLabels
+                          rule: "has(self.network) ? !has(self.__namespace__) && !has(self.podLabels) : has(self.__namespace__)"
+                      maxItems: 64
+                      type: array
                     auth:
                       description: |-
                         Whether clients authenticate (SMTP AUTH) on this listener. Defaults to `Off` for the SMTP
@@ -683,7 +717,7 @@ spec:
                 default: []
                 description: |-
                   Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, Programmed,
-                  CertificatesReady, SourceAddressReliable, LoginRequired.
+                  CertificatesReady, SourceAddressReliable, LoginRequired, SourcesRestricted.
                 items:
                   description: One aspect of an object's state, as `metav1.Condition`.
                   properties:

@@ -124,6 +124,11 @@ pub const TYPES: &[(&str, &str)] = &[
          can authorize clients by address.",
     ),
     (
+        "SourcesRestricted",
+        "The listeners with `allowedSources` refuse a test connection from the operator. Set only \
+         on an EdgePool that has such a listener. This condition does not affect `Ready`.",
+    ),
+    (
         "Stalled",
         "The resource will not become `Ready` without manual intervention. Tools that wait for \
          readiness, such as Helm 4 and Flux, report the resource as failed.",
@@ -281,6 +286,8 @@ reasons! {
     Signing: "At least one DKIM key is signing the domain's mail.", "";
     SourceAddressHidden: "`clientAddress` is `Unknown`, or client IP addresses are hidden by `externalTrafficPolicy: Cluster` or the load balancer, so `networks` does not authorize any client.",
         "To authorize clients by network, see [client addresses](../guides/client-addresses.md).";
+    SourcesNotEnforced: "A listener admits connections from outside its `allowedSources`.",
+        "See [restrict who may connect](../guides/client-addresses.md#restrict-who-may-connect).";
     Suspended: "SubmissionAccount: `spec.state` is `Suspended`, so logins are rejected. EventSink: `spec.suspended` is set, so no events are sent.", "";
     TokenIssuerUnknown: "The operator cannot read the API server's token signing keys, so ServiceAccount logins may fail.",
         "Bind the ClusterRole `system:service-account-issuer-discovery` to the operator's ServiceAccount.";

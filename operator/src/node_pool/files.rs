@@ -10,7 +10,15 @@ pub fn edge_specs_by_release(
     spec: &EdgePoolSpec,
     auth: UnsetAuthPolicy,
 ) -> [EdgePoolSpec; Release::ALL.len()] {
-    let spec = auth.with_login_fields(client_address::spec_for_nodes(spec));
+    let mut spec = auth.with_login_fields(client_address::spec_for_nodes(spec));
+    // Only the NetworkPolicy can tell which addresses are those of the pods.
+    for listener in spec
+        .listeners
+        .iter_mut()
+        .filter(|it| it.names_pods_as_sources())
+    {
+        listener.allowed_sources.clear();
+    }
     Release::ALL.map(|release| resource::edge_pool_for_release(&spec, release))
 }
 
@@ -61,6 +69,23 @@ mod tests {
         }
         let plain = of(json!({"listeners": [{"name": "smtp", "protocol": "SMTP", "port": 25}]}));
         assert_eq!(files_containing(&plain, ""), ["pool.yaml"]);
+    }
+
+    #[test]
+    fn edges_get_allowed_sources_only_if_all_are_networks() {
+        let network = json!({"network": "10.0.0.0/8"});
+        for (other, expected) in [
+            (network.clone(), &[".pool-6"][..]),
+            (json!({"namespace": "a"}), &[]),
+        ] {
+            let sources = json!([network, other]);
+            let listener =
+                json!({"name": "a", "protocol": "SMTP", "port": 25, "allowedSources": sources});
+            let pool = edge_pool(json!({"listeners": [listener]}));
+            let specs = edge_specs_by_release(&pool.spec, UnsetAuthPolicy::Require);
+            let files = config_map_data(specs.map(|spec| json!(spec)));
+            assert_eq!(files_containing(&files, "allowedSources"), expected);
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use kube::runtime::controller::Action;
 use resource::encode::FieldError;
-use resource::{Condition, EdgePool, QueuePool, RelayCluster, RelayClusterSpec};
+use resource::{Condition, EdgePool, Listener, QueuePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
 use crate::conditions::{ConditionsBuilder, Reason, find, has_message, is_true};
@@ -39,6 +39,7 @@ use upgrade_order::ImageChoice;
 
 pub use deliveries::reconcile_delivery_pool;
 
+mod allowed_sources;
 mod autoscaling;
 mod balancer;
 mod cert_manager;
@@ -58,6 +59,9 @@ mod upgrade_order;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Poll interval for a missing Secret. Users' Secrets are not watched.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Poll interval while a listener admits other sources than its own. Nodes and network plugins
+/// need a moment to apply a change.
+const SOURCES_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Poll interval while a pool waits for a maintenance window.
 const MAINTENANCE_WINDOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Poll interval for the pods of a pool that is not ready. Pods are not watched.
@@ -193,10 +197,9 @@ async fn apply_edge_pool(
         return Ok(());
     };
     state[OBSERVED_CLUSTER_GENERATION_FIELD] = json!(home.cluster.metadata.generation);
-    if !check_spec_and_set_conditions(
-        resource::encode::validate_edge_pool(&pool.spec).err(),
-        conditions,
-    ) {
+    let faults = resource::encode::validate_edge_pool(&pool.spec).err();
+    let faults = faults.or_else(|| allowed_sources::validate(&pool.spec, &home.cluster.spec));
+    if !check_spec_and_set_conditions(faults, conditions) {
         return renew_certificate_only(context, name, &owners, &home.cluster).await;
     }
     let running = clients.deployment.as_ref();
@@ -234,12 +237,7 @@ async fn apply_edge_pool(
         controller: ControllerId::EdgePool,
         owners,
         replicas: size.replicas,
-        listeners: pool
-            .spec
-            .listeners
-            .iter()
-            .map(|listener| listener.container_port())
-            .collect(),
+        listeners: pool.spec.listeners.clone(),
         read_access: pool.spec.has_read_access(),
         deployment,
         files: files::edge_specs_by_release(&pool.spec, clients.auth)
@@ -290,6 +288,15 @@ async fn apply_edge_pool(
     let listeners =
         certificates::check_certificate_secrets(context, &resolved, namespace, conditions).await?;
     state["listeners"] = json!(listeners);
+    if pool
+        .spec
+        .listeners
+        .iter()
+        .any(|one| !one.allowed_sources.is_empty())
+    {
+        let pods = list_pool_pods(context, name).await?;
+        allowed_sources::set_condition(&context.namespace, &pool.spec, &pods, conditions).await;
+    }
     report_pod_startup_problems(context, name, &deployment, conditions).await
 }
 
@@ -419,7 +426,7 @@ struct PoolObjects {
     owners: Value,
     /// The number of nodes. It replaces the declared one in `deployment`.
     replicas: i32,
-    listeners: Vec<u16>,
+    listeners: Vec<Listener>,
     /// The nodes' certificate needs read access.
     read_access: bool,
     deployment: Value,
@@ -522,6 +529,9 @@ where
         }
         () if !is_true(&conditions, "Ready") => POD_POLL_INTERVAL,
         () if has_reason("CertificatesReady", Reason::CertificateMissing) => SECRET_POLL_INTERVAL,
+        () if has_reason(allowed_sources::CONDITION_TYPE, Reason::SourcesNotEnforced) => {
+            SOURCES_POLL_INTERVAL
+        }
         () => RESYNC_INTERVAL,
     };
     let pause = autoscaling::pause_until_next_sample(&state, pause);

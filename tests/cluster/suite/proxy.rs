@@ -217,6 +217,67 @@ fn outside_client_cannot_relay_via_proxy_in_permitted_network() {
     });
 }
 
+#[test]
+#[ignore = "needs the cluster of tests/cluster/up"]
+fn only_allowed_sources_reach_a_listener_that_trusts_the_pod_network() {
+    crate::with_diagnostics("mail", |cluster| {
+        let relay = Relay::install_or_reset(cluster)?;
+        let proxy = PausePod::start(cluster, "proxy")?;
+        let other = PausePod::start(cluster, "client")?;
+        let allow = |source: Value| {
+            let listener =
+                json!({"name": "smtp", "protocol": "SMTP", "port": 25, "allowedSources": [source]});
+            let trusted = json!({"trustedNetworks": ["10.244.0.0/22"]});
+            let spec = json!({"listeners": [listener], "clientAddress": "ProxyProtocol", "proxyProtocol": trusted});
+            relay.patch_spec("edgepool", &spec)
+        };
+        let wait_for = |type_: &str, expected: &str| {
+            let path = format!("{{.status.conditions[?(@.type=='{type_}')].reason}}");
+            relay.poll_until_ok(expected, POD_STARTUP_TIMEOUT, || {
+                let found = relay.get_jsonpath("edgepool/postroad", &path)?;
+                ensure!(found == expected, "{found}");
+                Ok(())
+            })
+        };
+        let check_policy = |peer: Value| {
+            let found = relay.get_jsonpath("networkpolicy/postroad-edge", "{.spec.ingress}")?;
+            let ports = |port: u16| json!([{"protocol": "TCP", "port": port}]);
+            let expected = json!([{"ports": ports(9090)}, {"from": [peer], "ports": ports(2525)}]);
+            ensure!(
+                serde_json::from_str::<Value>(&found)? == expected,
+                "{found}"
+            );
+            Ok(())
+        };
+
+        // This cluster ignores NetworkPolicies, so the edge nodes refuse the other pod themselves.
+        let network = format!("{}/32", proxy.address);
+        allow(json!({"network": network}))?;
+        relay.wait_for_replicas("edgepool", 2)?;
+        wait_for("SourcesRestricted", "AsDeclared")?;
+        check_policy(json!({"ipBlock": {"cidr": network}}))?;
+        let (edge, headers) = (relay.edge_address()?, Arc::new(AtomicBool::new(true)));
+        let open_through = |pod: &PausePod| {
+            let address = pod.start_proxy(edge, headers.clone())?;
+            pod.run_in_network_namespace(move || smtp::open(address).map(drop))
+        };
+        open_through(&proxy).context("the allowed proxy")?;
+        ensure!(open_through(&other).is_err(), "another pod was greeted");
+
+        allow(json!({"namespace": INGRESS_NAMESPACE, "podLabels": {"app": "proxy"}}))?;
+        wait_for("SourcesRestricted", "SourcesNotEnforced")?;
+        check_policy(json!({
+            "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": INGRESS_NAMESPACE}},
+            "podSelector": {"matchLabels": {"app": "proxy"}},
+        }))?;
+        relay.patch_spec("relaycluster", &json!({"networkPolicy": "Disabled"}))?;
+        wait_for("Accepted", "Invalid")?;
+        cluster
+            .kubectl(&["delete", "namespace", INGRESS_NAMESPACE])
+            .map(drop)
+    });
+}
+
 /// Checks that a pool that predates `clientAddress` keeps its behaviour, even across an operator
 /// restart, until it gets a load balancer.
 fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> Result<()> {

@@ -73,6 +73,7 @@ const NOT_DRAWN: &[(&str, &[&str])] = &[
             "EdgePool.greetingPauseSeconds",
             "EdgePool.limits.connections",
             "EdgePool.limits.connectionsPerSource",
+            "EdgePool.listeners.allowedSources",
         ],
     ),
     (

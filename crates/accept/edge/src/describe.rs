@@ -108,8 +108,8 @@ pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     ),
     (
         "postroad_refused_sessions_total",
-        &[("limit", "`total`, `source`, `share`")],
-        "SMTP sessions and HTTP connections rejected or closed because of the connection limit of the edge node, the limit per client address, or the share of a tenant, an account or inbound mail.",
+        &[("limit", "`total`, `source`, `share`, `allowed_sources`")],
+        "SMTP sessions and HTTP connections rejected or closed because of the connection limit of the edge node, the limit per client address, the share of a tenant, an account or inbound mail, or the `allowedSources` of a listener.",
     ),
     (
         "postroad_sessions_total",

@@ -102,7 +102,14 @@ fn admit_connection(
         listener: listener.name.clone(),
         port: listener.port,
     };
-    let is_http = node.listener_settings(&peer).is_http();
+    let declared = node.listener_settings(&peer);
+    // No reply is sent, as with a NetworkPolicy, so that mail servers try again later.
+    if !declared.admits(client.ip()) {
+        metrics::counter!("postroad_refused_sessions_total", "limit" => "allowed_sources")
+            .increment(1);
+        return tracing::info!(%client, listener = %declared.name, "closed a connection from an address outside the listener's allowedSources");
+    }
+    let is_http = declared.is_http();
     let protocol = ConnectionProtocol {
         implicit_tls: listener.implicit_tls,
         http: is_http.then(|| listener.http.clone()),

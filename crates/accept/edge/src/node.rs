@@ -161,6 +161,7 @@ impl EdgeNodeState {
             tls: TlsMode::Optional,
             auth: self.config.auth,
             cleartext_login_networks: Vec::new(),
+            allowed_networks: Vec::new(),
         };
         Arc::new(found.cloned().unwrap_or_else(undeclared))
     }

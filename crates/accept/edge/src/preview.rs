@@ -83,6 +83,7 @@ fn client_context(submission: &Submission<'_>) -> ClientContext {
             tls: TlsMode::Optional,
             auth: AuthUse::Optional,
             cleartext_login_networks: Vec::new(),
+            allowed_networks: Vec::new(),
         }),
         address: Some(submission.client.to_canonical()),
         tls: true,

@@ -73,6 +73,7 @@ fn submission_listener(auth: AuthUse) -> Arc<ListenerSettings> {
         tls: TlsMode::Optional,
         auth,
         cleartext_login_networks: vec!["192.168.0.0/16".parse().unwrap()],
+        allowed_networks: Vec::new(),
     })
 }
 

@@ -408,6 +408,16 @@ impl<'a> ResourceCompiler<'a> {
                     spec,
                 );
                 self.compiled.pool_documents.push(pool);
+                if let Some(n) = spec
+                    .listeners
+                    .iter()
+                    .position(crate::Listener::names_pods_as_sources)
+                {
+                    let text = "a namespace as a source requires the Kubernetes operator; list \
+                         only networks";
+                    let field = format!("spec.listeners[{n}].allowedSources");
+                    self.problems.push(location.problem_at_field(&field, text));
+                }
                 self.compiled.edge =
                     self.value_or_record_errors(location, encode::validate_edge_pool(spec));
                 self.compiled.edge_hostname = parse_pool_hostname(spec.hostname.as_deref());

@@ -83,9 +83,17 @@ pub struct ListenerSettings {
     pub auth: AuthUse,
     /// Networks whose clients may log in without TLS.
     pub cleartext_login_networks: Vec<IpNet>,
+    /// Networks from which connections are admitted. If empty, all are.
+    pub allowed_networks: Vec<IpNet>,
 }
 
 impl ListenerSettings {
+    /// Returns true if a connection from `address` is admitted.
+    pub fn admits(&self, address: IpAddr) -> bool {
+        let (networks, address) = (&self.allowed_networks, address.to_canonical());
+        networks.is_empty() || networks.iter().any(|network| network.contains(&address))
+    }
+
     /// Returns true if the port serves the HTTP APIs instead of SMTP.
     pub fn is_http(&self) -> bool {
         self.protocol == ListenerProtocol::HTTP

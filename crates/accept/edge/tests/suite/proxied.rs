@@ -6,10 +6,12 @@ use std::time::Duration;
 use edge::{Certificates, ClientAddressSource, Config};
 use resource::ClientAddress;
 use test_support::NEVER;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::tls::{tls_handshake, write_certificate};
-use crate::world::{EdgeFixture, SmtpTestClient};
+use crate::world::border::inbound_config_yaml;
+use crate::world::{EdgeFixture, SmtpTestClient, catalog};
 
 const MINIMAL_MESSAGE: &[u8] = b"a: b\r\n\r\n";
 /// A sender address that the default test config permits to relay.
@@ -56,6 +58,27 @@ fn proxy_v2_header(client: Option<[u8; 4]>) -> Vec<u8> {
         ]
         .concat(),
         None => [&signature[..], b"\x20\x00\x00\x00"].concat(),
+    }
+}
+
+#[tokio::test]
+async fn only_allowed_sources_may_connect_whatever_their_header_claims() {
+    let world = EdgeFixture::with_config(trust_local_proxy, NEVER).await;
+    for (network, is_admitted) in [("127.0.0.1/32", true), ("127.9.9.9/32", false)] {
+        let pool = format!(
+            "listeners: [{{name: smtp, protocol: SMTP, port: {}, \
+             allowedSources: [{{network: 192.0.2.0/24}}, {{network: {network}}}]}}]",
+            world.address.port()
+        );
+        world
+            .catalog
+            .send_replace(catalog(&inbound_config_yaml(&pool)));
+        let mut client = TcpStream::connect(world.address).await.unwrap();
+        let mut greeting = [0; 4];
+        // A refused client sees the connection closed or reset, at either step.
+        let _ = client.write_all(&proxy_v1_header("127.9.9.9")).await;
+        let _ = client.read_exact(&mut greeting).await;
+        assert_eq!(&greeting == b"220 ", is_admitted, "{network}");
     }
 }
 

@@ -146,7 +146,12 @@ fn describe_listener(listener: &ListenerSettings) -> String {
         AuthUse::Optional => "logins",
         AuthUse::Required => "only authenticated clients",
     };
-    format!("port {} accepts {logins}", listener.declared_port)
+    let mut text = format!("port {} accepts {logins}", listener.declared_port);
+    if !listener.allowed_networks.is_empty() {
+        let networks = to_strings(&listener.allowed_networks).join(", ");
+        text += &format!(", only from {networks}");
+    }
+    text
 }
 
 /// Describes a listener as JSON.

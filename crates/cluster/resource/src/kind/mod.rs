@@ -52,6 +52,7 @@ pub use edge_pool::extension::SmtpExtension;
 pub use edge_pool::filters::{
     BlockListAction, BlockListSpec, MilterFailure, MilterMail, MilterSpec,
 };
+pub use edge_pool::source::AllowedSource;
 pub use edge_pool::{
     AuthUse, ClientAddress, EdgeLimits, EdgePoolSpec, EdgePoolStatus, HttpSpec, IpFamilyPolicy,
     Listener, ListenerProtocol, ListenerStatus, ListenerTls, ProxyProtocol, Service, ServiceType,

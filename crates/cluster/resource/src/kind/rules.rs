@@ -153,6 +153,12 @@ pub(crate) const ADMIN_PORT_RESERVED: CelRule = CelRule {
          metrics",
 };
 
+pub(crate) const SOURCE_IS_NETWORK_OR_PODS: CelRule = CelRule {
+    rule: "has(self.network) ? !has(self.__namespace__) && !has(self.podLabels) \
+        : has(self.__namespace__)",
+    message: "set either network, or namespace with optional podLabels",
+};
+
 pub(crate) const MESSAGE_SIZE_RANGE: CelRule = CelRule {
     rule: "isQuantity(self) && quantity(self).compareTo(quantity('64Ki')) >= 0 \
         && quantity(self).compareTo(quantity('128Mi')) <= 0",

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod address_tables;
+mod allowed_sources;
 mod autoscaling;
 mod ca_bundles;
 mod definitions;

@@ -13,6 +13,7 @@ const NON_POSTROAD_SNIPPET_PREFIXES: &[&str] = &[
     "volumes:",
     "dns:\n  zones:",
     "certManager:",
+    "edge:\n  spec:",
 ];
 
 /// YAML of the RelayDomain that the manual's SubmissionAccount snippets send from.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::drain::ACCEPT_SECONDS_MAX;
+use super::source::validate_allowed_sources;
 use crate::document::DocumentKind;
 use crate::edge_settings::{EdgeSettings, HttpSettings, ListenerSettings};
 use crate::encode::{FieldError, FieldErrorCollector};
@@ -139,6 +140,8 @@ fn validate_listener(
             check.add_error(format!("{field}.auth"), text);
         }
     }
+    let sources = format!("{field}.allowedSources");
+    let allowed_networks = validate_allowed_sources(check, &sources, &spec.allowed_sources);
     let networks = &spec.clear_text_login_networks;
     let field = format!("{field}.clearTextLoginNetworks");
     let clear_networks = check.parse_each(&field, CLEARTEXT_LOGIN_NETWORKS_MAX, networks, |text| {
@@ -159,5 +162,6 @@ fn validate_listener(
         tls: spec.tls_mode(),
         auth,
         cleartext_login_networks: clear_networks,
+        allowed_networks,
     }
 }

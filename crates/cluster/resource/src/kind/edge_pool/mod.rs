@@ -4,6 +4,7 @@ pub(crate) mod drain;
 pub(crate) mod encode;
 pub(crate) mod extension;
 pub(crate) mod filters;
+pub(crate) mod source;
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use crate::kind::issuer_ref::IssuerRef;
 use crate::kind::rules;
 use extension::SmtpExtension;
 use filters::{BlockListSpec, MilterSpec};
+use source::AllowedSource;
 
 /// A pool of edge nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -326,6 +328,11 @@ pub struct Listener {
         schemars(extend("x-kubernetes-validations" = [crate::schema::private_networks_rule()]))
     )]
     pub clear_text_login_networks: Vec<String>,
+    /// Who may connect to this port. Absent or empty: everyone. On Kubernetes, the list goes into
+    /// the pool's NetworkPolicy. If it has only networks, the nodes enforce it too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "kube", schemars(length(max = source::ALLOWED_SOURCES_MAX)))]
+    pub allowed_sources: Vec<AllowedSource>,
 }
 
 /// The lowest port that an unprivileged process may bind.
@@ -343,6 +350,11 @@ impl Listener {
             self.port
         };
         self.container_port.unwrap_or(usual)
+    }
+
+    /// Returns true if only a NetworkPolicy can enforce the listener's `allowedSources`.
+    pub fn names_pods_as_sources(&self) -> bool {
+        self.allowed_sources.iter().any(|it| it.namespace.is_some())
     }
 
     /// Returns the listener's cert-manager issuer, if any.
@@ -549,7 +561,7 @@ pub struct EdgePoolStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_cluster_generation: Option<i64>,
     /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, Programmed,
-    /// CertificatesReady, SourceAddressReliable, LoginRequired.
+    /// CertificatesReady, SourceAddressReliable, LoginRequired, SourcesRestricted.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::conditions"))]
     pub conditions: Vec<Condition>,
     /// Number of pods.
