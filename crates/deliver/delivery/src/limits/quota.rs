@@ -25,13 +25,17 @@ const RESERVATION_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const EXHAUSTED_RECHECK_MAX: Duration = Duration::from_secs(3600);
 /// Bytes of hash in an account name, enough to avoid collisions.
 const NAME_HASH_BYTES: usize = 16;
+/// A tenant leaves a shared quota divided by this value to the others. That is enough for their
+/// individual mail, and little is lost on a day when they send none.
+const KEPT_FOR_OTHERS_DIVISOR: u32 = 8;
 
-/// The daily recipient limit of one account at a smart host.
+/// The daily recipient limit of one account at a smart host, or a tenant's share of it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct DailyRecipientQuota {
-    /// A hash of host and login.
+    /// A hash of host and login, and for a share also of the tenant.
     account: Arc<str>,
     recipients: u32,
+    is_share: bool,
 }
 
 impl DailyRecipientQuota {
@@ -44,13 +48,29 @@ impl DailyRecipientQuota {
         let username = login.and_then(|login| login.username.as_deref());
         let username = username.or(host.tenant_for_limit_key()).unwrap_or_default();
         let account = format!("{}\0{credential}\0{username}", host.target.host);
-        let name = sha256(account.as_bytes());
-        let name = data_encoding::HEXLOWER.encode(&name[..NAME_HASH_BYTES]);
         Some(DailyRecipientQuota {
-            account: name.into(),
+            account: hashed_name(&account),
             recipients,
+            is_share: false,
         })
     }
+
+    /// Returns the part of this quota that one of several tenants may use. It is counted in addition
+    /// to the whole.
+    pub(crate) fn share_of(&self, tenant: &str) -> DailyRecipientQuota {
+        DailyRecipientQuota {
+            account: hashed_name(&format!("{}\0{tenant}", self.account)),
+            recipients: self.recipients - self.recipients / KEPT_FOR_OTHERS_DIVISOR,
+            is_share: true,
+        }
+    }
+}
+
+fn hashed_name(text: &str) -> Arc<str> {
+    let hash = sha256(text.as_bytes());
+    data_encoding::HEXLOWER
+        .encode(&hash[..NAME_HASH_BYTES])
+        .into()
 }
 
 /// The part of one smart host account's daily recipient quota that this node has reserved.
@@ -113,7 +133,7 @@ impl QuotaReservations {
         }
         let mut accounts = self.accounts.lock();
         let account = accounts.entry(quota.clone()).or_default();
-        apply_reservation_response(account, quota.recipients, answer, now(), unix_ms());
+        apply_reservation_response(account, quota, answer, now(), unix_ms());
         taken + account.take_recipients(wanted, now())
     }
 
@@ -149,7 +169,7 @@ impl QuotaReservations {
 
 fn apply_reservation_response(
     account: &mut QuotaReservation,
-    limit: u32,
+    quota: &DailyRecipientQuota,
     answer: Result<ReserveRecipientsResponse, CallError>,
     now: Instant,
     unix_ms: u64,
@@ -162,8 +182,14 @@ fn apply_reservation_response(
         }
         Ok(answer) => {
             let time = Duration::from_millis(answer.more_at_ms.saturating_sub(unix_ms));
+            let what = match quota.is_share {
+                true => "this tenant's share",
+                false => "the smart host's limit",
+            };
             let text = format!(
-                "the smart host's limit of {limit} recipients per day (limits.recipientsPerDay) is reached; sending resumes at {}",
+                "{what} of {} recipients per day (limits.recipientsPerDay) is reached; sending \
+                 resumes at {}",
+                quota.recipients,
                 format_utc_time(answer.more_at_ms)
             );
             Some((now + time.min(EXHAUSTED_RECHECK_MAX), text.into()))
@@ -190,6 +216,14 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
+    fn quota(recipients: u32) -> DailyRecipientQuota {
+        DailyRecipientQuota {
+            account: "a".into(),
+            recipients,
+            is_share: false,
+        }
+    }
+
     #[test]
     fn unused_reservation_expires() {
         let now = Instant::now();
@@ -201,7 +235,7 @@ mod tests {
         };
         let mut account = QuotaReservation::default();
         assert_eq!(account.take_recipients(1, now), 0);
-        apply_reservation_response(&mut account, 1_000, granted(10), now, 0);
+        apply_reservation_response(&mut account, &quota(1_000), granted(10), now, 0);
         assert_eq!(
             (
                 account.take_recipients(4, now),
@@ -209,7 +243,7 @@ mod tests {
             ),
             (4, 6)
         );
-        apply_reservation_response(&mut account, 1_000, granted(10), now, 0);
+        apply_reservation_response(&mut account, &quota(1_000), granted(10), now, 0);
         assert_eq!(account.take_recipients(4, now + HOUR), 0);
     }
 
@@ -222,7 +256,7 @@ mod tests {
                 more_at_ms: unix_ms + hours * 3_600_000,
                 ..Default::default()
             };
-            apply_reservation_response(&mut account, 500, Ok(answer), now, unix_ms);
+            apply_reservation_response(&mut account, &quota(500), Ok(answer), now, unix_ms);
             let (until, reason) = account.exhausted.clone().expect("it is closed");
             assert_eq!(until - now, waits);
             let expected = format!(

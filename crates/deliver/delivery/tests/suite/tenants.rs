@@ -266,3 +266,33 @@ async fn inbound_mail_waits_rather_than_reach_the_new_owner_of_its_domain() {
     }
     node.shut_down().await;
 }
+
+#[tokio::test]
+async fn one_tenant_leaves_a_part_of_the_pools_daily_quota_to_another() {
+    let mut env = TestEnv::new().await;
+    let domain = |tenant| {
+        let spec = format!("domain: {tenant}.example, outbound: {{}}");
+        resource_yaml("RelayDomain", tenant, "d", &spec)
+    };
+    let host = "{host: one.test, port: PORT, tls: Opportunistic, limits: {recipientsPerDay: 8}}";
+    let egress = format!("egress: {{smartHost: {host}}}");
+    let pool = resource_yaml("DeliveryPool", "default", "out", &egress);
+    env.load_manifests(&(domain("default") + &domain("bank") + &pool));
+    env.start_host("one.test", accept_all_commands).await;
+    let _node = env.start_node(env.node_config()).await;
+    let send = async |tenant: &'static str, recipients: &[&str]| {
+        let id = (env.queue).append_customized("d.test", recipients, SAMPLE_MESSAGE, |handout| {
+            handout.message.as_mut().unwrap().tenant = tenant.into();
+        });
+        env.queue.wait_for_results(id, 0).await
+    };
+
+    let results = send("default", &["a", "b", "c", "d", "e", "f", "g", "h"]).await;
+    assert_eq!(verdicts(&results[..7]), [Delivered; 7]);
+    assert_eq!(verdicts(&results[7..]), [Deferred]);
+    let results = send("default", &["i"]).await;
+    assert!(results[0].text.contains("share of 7"), "{results:?}");
+    // The host's own limit still holds.
+    let results = send("bank", &["x", "y"]).await;
+    assert_eq!(verdicts(&results), [Delivered, Deferred]);
+}

@@ -513,7 +513,7 @@ impl ConnectionWorker {
         } = match preparation.result {
             Ok(prepared) => prepared,
             Err(result) => {
-                self.refund_quota(&connection.hop, admitted, None);
+                self.refund_quota(&connection.hop, work.tenant(), admitted, None);
                 if let Some(charge) = warm_up {
                     charge.settle(None);
                 }
@@ -587,7 +587,7 @@ impl ConnectionWorker {
                 }
                 SmtpSessionEvent::Done(outcome) => {
                     let at = at(connection);
-                    self.refund_quota(&connection.hop, admitted, Some(&outcome));
+                    self.refund_quota(&connection.hop, work.tenant(), admitted, Some(&outcome));
                     if let Some(charge) = warm_up {
                         charge.settle(Some(&outcome));
                     }

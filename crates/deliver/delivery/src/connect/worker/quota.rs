@@ -9,6 +9,7 @@ use smtp::client::{DeliveryVerdict, TransactionOutcome};
 use super::ConnectionWorker;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
+use crate::limits::quota::DailyRecipientQuota;
 use crate::route::Hop;
 
 /// Builds the deferral for an exhausted quota. RFC 3463 X.4.5: mail system congestion.
@@ -51,6 +52,17 @@ impl ConnectionWorker {
         closed?.into_iter().min_by_key(|pause| pause.duration)
     }
 
+    /// Returns a tenant's share of the host's daily quota, if it has to leave some to others. That
+    /// is so at the pool's last smart host: at an earlier one, everybody's mail goes on to the next.
+    fn quota_share(&self, hop: &Hop, tenant: &str) -> Option<DailyRecipientQuota> {
+        let quota = hop.quota.as_ref()?;
+        let last = self.next_hop.route.smart_hosts().last()?;
+        let is_shared = last.owner.is_none()
+            && self.context.limits.rules().sending_tenant_count > 1
+            && DailyRecipientQuota::for_host(last).as_ref() == Some(quota);
+        is_shared.then(|| quota.share_of(tenant))
+    }
+
     /// Charges the next transaction's recipients to the host's daily quota and returns how many
     /// were admitted. The rest are deferred. Returns `None` if none were, and the item goes to
     /// another host or is deferred.
@@ -64,15 +76,21 @@ impl ConnectionWorker {
         };
         let recipients = work.next_recipient_batch(hop);
         let wanted = u32::try_from(recipients.len()).unwrap_or(u32::MAX);
-        let granted = self
-            .context
-            .quotas
-            .take_recipients(quota, wanted, &self.context.queue)
-            .await;
+        let (quotas, queue) = (&self.context.quotas, &self.context.queue);
+        let share = self.quota_share(hop, work.tenant());
+        let allowed = match &share {
+            Some(share) => quotas.take_recipients(share, wanted, queue).await,
+            None => wanted,
+        };
+        let granted = quotas.take_recipients(quota, allowed, queue).await;
         if granted == wanted {
             return Some((work, granted));
         }
-        let reason = self.context.quotas.backoff_if_exhausted(quota);
+        if let Some(share) = &share {
+            quotas.refund_recipients(share, allowed - granted);
+        }
+        let used_share = share.filter(|_| granted == allowed);
+        let reason = quotas.backoff_if_exhausted(used_share.as_ref().unwrap_or(quota));
         let reason = reason.map(|pause| pause.text);
         let reason = reason.as_deref().unwrap_or(
             "the smart host's daily recipient limit (limits.recipientsPerDay) is almost reached",
@@ -82,7 +100,8 @@ impl ConnectionWorker {
             keep_first_recipients(&mut work, granted, &results);
             return Some((work, granted));
         }
-        if work.is_delivered_in_part() {
+        // The connection stays open for the tenants that have not used their share.
+        if work.is_delivered_in_part() || used_share.is_some() {
             self.end_attempt(work, results, None);
         } else {
             self.context
@@ -98,6 +117,7 @@ impl ConnectionWorker {
     pub(super) fn refund_quota(
         &self,
         hop: &Hop,
+        tenant: &str,
         admitted: u32,
         outcome: Option<&TransactionOutcome>,
     ) {
@@ -106,8 +126,10 @@ impl ConnectionWorker {
         let may_have_it =
             all.filter(|one| one.verdict == DeliveryVerdict::Delivered || one.ambiguous);
         let taken = u32::try_from(may_have_it.count()).unwrap_or(u32::MAX);
-        let quotas = &self.context.quotas;
-        quotas.refund_recipients(quota, admitted.saturating_sub(taken));
+        for quota in self.quota_share(hop, tenant).iter().chain([quota]) {
+            let unused = admitted.saturating_sub(taken);
+            self.context.quotas.refund_recipients(quota, unused);
+        }
     }
 
     /// Starts a backoff for exhausted quotas and defers all waiting items.
