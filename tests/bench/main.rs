@@ -15,6 +15,7 @@
 //! console.rs   console pages with a large queue and history, and the effect of polling on mail
 //! parked.rs    memory, rate and restart with a million queued messages
 //! spread.rs    six queue nodes compared with three, each with a rate-limited disk
+//! tenants.rs   a quiet tenant's waits beside one that does its worst, and each node's memory
 //! append.rs    client -> gRPC -> three queue processes
 //! bare.rs      the baseline for append.rs: Raft and the log alone, in one process
 //! machine.rs   describes the benchmark machine
@@ -51,6 +52,7 @@ mod report;
 mod smtp;
 mod spread;
 mod systems;
+mod tenants;
 mod workloads;
 
 // Use the same allocator as `postroad`, so that the allocator does not skew the in-process
@@ -96,6 +98,8 @@ enum Benchmark {
     Parked(parked::Options),
     /// What six queue nodes take beside three, when each one's disk takes only so much a second
     Spread(spread::Options),
+    /// How long a quiet tenant waits beside one that does its worst, and how much memory nodes use
+    Tenants(tenants::Options),
 }
 
 /// What both have in common.
@@ -186,6 +190,7 @@ fn run(cli: Cli) -> Result<()> {
         Benchmark::Console(options) => runtime.block_on(console::run(&options, &keep_running)),
         Benchmark::Parked(options) => runtime.block_on(parked::run(&options, &keep_running)),
         Benchmark::Spread(options) => spread::run(&options, &keep_running, &runtime),
+        Benchmark::Tenants(options) => tenants::run(&options, &keep_running, &runtime),
     }
 }
 

@@ -4,6 +4,9 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 
 use anyhow::{Context, Result};
+use aws_lc_rs::{digest, hmac};
+use data_encoding::HEXLOWER;
+use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::net::connect_from;
@@ -74,6 +77,49 @@ impl Request {
         self.with("Authorization", &format!("Bearer {key}"))
     }
 
+    /// Adds an AWS Signature Version 4. `keys` is the JSON output of `postroad account key`.
+    pub fn signed_for_ses(self, keys: &Value, now: Timestamp) -> Request {
+        let text = |name: &str| keys[name].as_str().unwrap_or_default();
+        let hash =
+            |text: &str| HEXLOWER.encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
+        let mac = |key: Vec<u8>, text: &str| {
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes())
+                .as_ref()
+                .to_vec()
+        };
+        let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
+        let scope = format!("{}/us-east-1/ses/aws4_request", &time[..8]);
+        let signed = "host;x-amz-date";
+        let canonical = format!(
+            "POST\n{}\n\nhost:{HOST}\nx-amz-date:{time}\n\n{signed}\n{}",
+            self.target,
+            hash(&self.body)
+        );
+        let secret = format!("AWS4{}", text("secret_access_key"));
+        let key = scope.split('/').fold(secret.into_bytes(), mac);
+        let signature = HEXLOWER.encode(&mac(
+            key,
+            &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&canonical)),
+        ));
+        let credential = format!("Credential={}/{scope}", text("access_key_id"));
+        let authorization =
+            format!("AWS4-HMAC-SHA256 {credential}, SignedHeaders={signed}, Signature={signature}");
+        self.with("X-Amz-Date", &time)
+            .with("Authorization", &authorization)
+    }
+
+    /// Returns the request line for this version of HTTP, the header and the empty line.
+    pub fn head(&self, version: &str) -> String {
+        let mut text = format!("{} {} HTTP/{version}\r\n", self.method, self.target);
+        if !self.headers.iter().any(|(name, _)| name == "Host") {
+            text.push_str(&format!("Host: {HOST}\r\n"));
+        }
+        for (name, value) in &self.headers {
+            text.push_str(&format!("{name}: {value}\r\n"));
+        }
+        text + &format!("Content-Length: {}\r\n\r\n", self.body.len())
+    }
+
     /// Sends the request to a server.
     pub fn send(&self, server: impl ToSocketAddrs) -> Result<Response> {
         self.exchange(TcpStream::connect(server)?)
@@ -85,21 +131,9 @@ impl Request {
     }
 
     fn exchange(&self, mut stream: TcpStream) -> Result<Response> {
-        let Request {
-            method,
-            target,
-            headers,
-            body,
-        } = self;
+        let Request { method, target, .. } = self;
         // HTTP/1.0 keeps the response free of chunks.
-        let mut text = format!("{method} {target} HTTP/1.0\r\n");
-        if !headers.iter().any(|(name, _)| name == "Host") {
-            text.push_str(&format!("Host: {HOST}\r\n"));
-        }
-        for (name, value) in headers {
-            text.push_str(&format!("{name}: {value}\r\n"));
-        }
-        text.push_str(&format!("Content-Length: {}\r\n\r\n{body}", body.len()));
+        let text = self.head("1.0") + &self.body;
         stream.set_read_timeout(Some(hang_timeout()))?;
         let mut response = Vec::new();
         // The server may answer and close before it has read a body that is too large.

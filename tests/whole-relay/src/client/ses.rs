@@ -1,14 +1,11 @@
 //! Requests of both versions of the Amazon SES API, with Signature Version 4.
 
-use aws_lc_rs::{digest, hmac};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use data_encoding::HEXLOWER;
-use harness::http::{FORM, HOST, Request};
+use harness::http::{FORM, Request};
 use serde_json::{Value, json};
 
 use super::compose;
-use crate::model::text;
 use crate::plan::{Api, Field, Mail, Way};
 use crate::relay::Relay;
 
@@ -29,11 +26,7 @@ pub fn request(relay: &Relay, api: Api, mail: &Mail, keys: &Value) -> Request {
     if let Some(key) = &mail.key {
         request = request.with("amz-sdk-invocation-id", key);
     }
-    sign(
-        request,
-        keys,
-        &relay.clock.now().strftime("%Y%m%dT%H%M%SZ").to_string(),
-    )
+    request.signed_for_ses(keys, relay.clock.now())
 }
 
 fn version_2(mail: &Mail, raw: Option<String>) -> Request {
@@ -92,35 +85,4 @@ fn version_1(mail: &Mail, raw: Option<String>) -> Request {
         }
     }
     Request::post("/", FORM, form.finish())
-}
-
-fn sign(request: Request, keys: &Value, time: &str) -> Request {
-    let hash =
-        |text: &str| HEXLOWER.encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
-    let mac = |key: Vec<u8>, text: &str| {
-        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes())
-            .as_ref()
-            .to_vec()
-    };
-    let (scope, signed) = (
-        format!("{}/us-east-1/ses/aws4_request", &time[..8]),
-        "host;x-amz-date",
-    );
-    let canonical = format!(
-        "POST\n{}\n\nhost:{HOST}\nx-amz-date:{time}\n\n{signed}\n{}",
-        request.target,
-        hash(&request.body)
-    );
-    let secret = format!("AWS4{}", text(&keys["secret_access_key"]));
-    let key = scope.split('/').fold(secret.into_bytes(), mac);
-    let signature = HEXLOWER.encode(&mac(
-        key,
-        &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&canonical)),
-    ));
-    let credential = format!("Credential={}/{scope}", text(&keys["access_key_id"]));
-    let authorization =
-        format!("AWS4-HMAC-SHA256 {credential}, SignedHeaders={signed}, Signature={signature}");
-    request
-        .with("X-Amz-Date", time)
-        .with("Authorization", &authorization)
 }
