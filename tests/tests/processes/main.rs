@@ -19,5 +19,6 @@ mod release;
 mod reputation;
 mod retired;
 mod snapshot;
+mod tenants;
 mod traces;
 mod webhooks;

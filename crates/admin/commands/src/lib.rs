@@ -30,7 +30,6 @@ mod removal;
 mod reputation;
 mod salvage;
 mod seal_secrets;
-mod secret_owners;
 mod send;
 mod sink;
 mod smtp_connect;

@@ -13,7 +13,6 @@ use settings::Apply;
 use terminal::Failure;
 
 use crate::key_files;
-use crate::secret_owners::StoredOwners;
 
 /// Timeout for getting the cluster id from the queue.
 const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -81,16 +80,17 @@ async fn read_secrets(
     cluster_id: &[u8],
     compiled: &mut CompiledResources,
 ) -> Result<LoadedSecrets, Failure> {
-    let stored = match StoredOwners::load(client, &settings.writer).await {
-        Err(error) if config::declared_namespaces(compiled).len() > 1 => return Err(error.into()),
+    let namespaces = config::declared_namespaces(compiled);
+    let stored = match config::StoredOwners::of_writer(client, &settings.writer).await {
+        Err(error) if namespaces.len() > 1 => return Err(error.into()),
         loaded => loaded.ok(),
     };
     // Salt with the cluster id, so that the same passwords yield the same documents and nodes
     // receive only real changes.
     let mut reader = SecretReader::new(&settings.files, cluster_id);
-    reader.owners = stored.as_ref().and_then(StoredOwners::owners);
+    reader.owners = stored.as_ref().and_then(config::StoredOwners::owners);
     // One writer may apply several directories, whose Secrets can have the same names.
-    let unrelated = (reader.owners.as_mut()).map(|all| all.split_off_unrelated(compiled));
+    let unrelated = (reader.owners.as_mut()).map(|all| all.split_off_unrelated(&namespaces));
     let found = reader.read(compiled);
     if !found.faults.is_empty() {
         return Err(Failure::Failed(found.faults.join("\n")));

@@ -21,13 +21,17 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[queue_node::COUNTERS])?;
     let config_source = match &settings.files {
         Some(dir) => {
-            let files = config::watch_files(dir, None, &CancellationToken::new()).await?;
+            let data = settings.data.as_deref();
+            let files = config::watch_files(dir, data, &CancellationToken::new()).await?;
             QueueConfigSource::OwnFiles(files)
         }
         None => QueueConfigSource::Queue,
     };
     let config = queue_config(&settings)?;
     permissions::prepare_data_dir(&config.dir, &permissions::QUEUE_DATA_DIR)?;
+    if let QueueConfigSource::OwnFiles(files) = &config_source {
+        files.keep_secret_owners_in(&config.dir);
+    }
     let process = ProcessSettings {
         name: process_hostnames(settings.mail.hostname.as_deref())?,
         log_addresses: settings.logs.log_addresses,

@@ -3,6 +3,7 @@
 
 mod credentials;
 mod directory;
+mod edge_owners;
 mod keys;
 mod sinks;
 
@@ -78,7 +79,10 @@ pub async fn watch_config(
         };
         return Ok(watch_queue_config(queue, pool, seal, role, stop));
     };
-    let files = watch_files(dir, data, stop).await?;
+    let files = match role {
+        rpc::Role::Edge => edge_owners::watch_files_of_edge(dir, queue, stop).await?,
+        _ => watch_files(dir, data, stop).await?,
+    };
     data.inspect(|data| files.keep_secret_owners_in(data));
     Ok(watch_directory_config(dir, files, queue, role, stop).await)
 }

@@ -4,6 +4,7 @@
 //! resource_dir.rs  loads and reloads a resource directory
 //! secret_files.rs  reads the Secrets stored next to the resources
 //! dkim_files.rs    reads the DKIM keys among them
+//! stored_owners.rs records in the queue whom they belong to
 //! config_watch.rs  watches a node's config, in a directory or in the queue
 //! hostname.rs      the host names of this process
 //! log_detail.rs    how much of an address this process logs
@@ -16,6 +17,7 @@ mod hostname;
 mod log_detail;
 mod resource_dir;
 mod secret_files;
+mod stored_owners;
 
 pub use blocking::run_blocking;
 pub use config_watch::{
@@ -34,3 +36,4 @@ pub use secret_files::{
     SECRETS_DIR_NAME, SecretOwners, SecretReader, USERNAME_FILE, alias_file_path,
     declared_namespaces, validate_single_line,
 };
+pub use stored_owners::StoredOwners;

@@ -216,7 +216,7 @@ pub struct DirStatus {
     pub delivery_faults: Vec<String>,
     /// The namespaces of the RelayDomains in use.
     pub tenants: BTreeSet<String>,
-    secret_owners: Option<SecretOwners>,
+    pub(crate) secret_owners: Option<SecretOwners>,
 }
 
 /// A request to reread the directory now. Completed once the result is published.

@@ -69,6 +69,7 @@ pub const QUEUE_DATA_DIR: DataDirKind = DataDirKind {
         "QUARANTINED*",
         "log",
         "meta",
+        "secret-owners.json*",
         "snap-in",
     ],
 };

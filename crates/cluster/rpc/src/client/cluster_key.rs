@@ -15,9 +15,12 @@ use super::{CallError, QueueClient};
 pub const CLUSTER_KEY_SHARD: u32 = 0;
 /// Length of a key in bytes: the output size of HMAC-SHA256, and the key size of AES-256.
 pub const CLUSTER_KEY_BYTES: usize = 32;
-/// Name of the record that stores the key for Sender Rewriting Scheme (SRS) addresses. It is the
-/// only record whose value every edge node may read and create.
+/// Name of the record that stores the key for Sender Rewriting Scheme (SRS) addresses. Every edge
+/// node may read and create it.
 pub const SRS_KEY_RECORD_NAME: &str = "srs/-/key";
+/// Prefix of the records in which edge nodes note which namespaces the Secrets of their resource
+/// directory belong to. Every edge node may list and write them, in [`CLUSTER_KEY_SHARD`].
+pub const EDGE_SECRET_OWNERS_PREFIX: &str = "edge-secret-owners/-/";
 /// Names of the records of all cluster keys. Backups save these records, and the operator's kubectl
 /// gateway refuses to read them.
 pub const CLUSTER_KEY_RECORD_NAMES: [&str; 3] = [

@@ -138,10 +138,9 @@ impl Item {
 }
 
 impl SecretOwners {
-    /// Removes and returns the entries that concern none of the namespaces in `compiled`.
-    pub fn split_off_unrelated(&mut self, compiled: &CompiledResources) -> SecretOwners {
-        let declared = declared_namespaces(compiled);
-        let is_unrelated = |_: &String, owners: &mut Namespaces| owners.is_disjoint(&declared);
+    /// Removes and returns the entries that concern none of these namespaces.
+    pub fn split_off_unrelated(&mut self, declared: &BTreeSet<String>) -> SecretOwners {
+        let is_unrelated = |_: &String, owners: &mut Namespaces| owners.is_disjoint(declared);
         SecretOwners(self.0.extract_if(.., is_unrelated).collect())
     }
 

@@ -8,7 +8,10 @@ use queue::control::raft_group_of_shard;
 use replica::state::RecordPage;
 use replica::wire::log::batch_from_request;
 use resource::reputation::{COUNTS_RECORD_PREFIX, HOLD_RECORD_PREFIX, REPUTATION_SHARD};
-use rpc::client::{CLUSTER_KEY_BYTES, CLUSTER_KEY_SHARD, RECORD_GETS_MAX, SRS_KEY_RECORD_NAME};
+use rpc::client::{
+    CLUSTER_KEY_BYTES, CLUSTER_KEY_SHARD, EDGE_SECRET_OWNERS_PREFIX, RECORD_GETS_MAX,
+    SRS_KEY_RECORD_NAME,
+};
 use rpc::grpc::records_server::Records;
 use rpc::identity::request_tenant_scope;
 use rpc::{Role, RpcPermission, require_permission};
@@ -33,7 +36,8 @@ impl Records for GrpcServices {
         request: Request<v1::WriteRecordsRequest>,
     ) -> Result<Response<v1::WriteRecordsResponse>, Status> {
         let shard = request.get_ref().shard;
-        let scope = if creates_srs_key(request.get_ref()) {
+        let scope = if creates_srs_key(request.get_ref()) || writes_secret_owners(request.get_ref())
+        {
             self.authorize_edge_call(&request)?
         } else {
             self.authorize_records_call(&request, shard)?
@@ -116,7 +120,11 @@ impl Records for GrpcServices {
         request: Request<v1::ListRecordsRequest>,
     ) -> Result<Response<v1::ListRecordsResponse>, Status> {
         let shard = request.get_ref().shard;
-        let scope = self.authorize_records_call(&request, shard)?;
+        let scope = if lists_secret_owners(request.get_ref()) {
+            self.authorize_edge_call(&request)?
+        } else {
+            self.authorize_records_call(&request, shard)?
+        };
         let (tenant, caller) = (request_tenant_scope(&request), caller_of(&request));
         let request = request.into_inner();
         let is_own_rates = tenant.is_some_and(|it| lists_sender_rates(&it, &request.prefix));
@@ -197,8 +205,8 @@ impl GrpcServices {
     }
 
     /// Like [`GrpcServices::authorize_records_call`], but also admits an edge node. To append mail,
-    /// an edge node needs the SRS key and the list of senders whose mail is on hold. Use this only
-    /// for calls to [`CLUSTER_KEY_SHARD`].
+    /// an edge node needs the SRS key, the owners of its Secrets and the list of senders whose mail is
+    /// on hold. Use this only for calls to [`CLUSTER_KEY_SHARD`].
     fn authorize_edge_call<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
         if require_permission(request, RpcPermission::Append).is_err() {
             return self.authorize_records_call(request, CLUSTER_KEY_SHARD);
@@ -280,6 +288,19 @@ fn lists_sender_rates(tenant: &str, prefix: &[u8]) -> bool {
     let tables = [COUNTS_RECORD_PREFIX, HOLD_RECORD_PREFIX];
     let is_own = |table: &&str| prefix == format!("{table}{tenant}/").as_bytes();
     tables.iter().any(is_own)
+}
+
+fn lists_secret_owners(request: &v1::ListRecordsRequest) -> bool {
+    request.shard == CLUSTER_KEY_SHARD && request.prefix == EDGE_SECRET_OWNERS_PREFIX
+}
+
+/// Returns true if the request does nothing but change the edge nodes' record of Secrets' owners.
+fn writes_secret_owners(request: &v1::WriteRecordsRequest) -> bool {
+    let is_own = |key: &[u8]| key.starts_with(EDGE_SECRET_OWNERS_PREFIX.as_bytes());
+    request.shard == CLUSTER_KEY_SHARD
+        && request.events.is_empty()
+        && !request.writes.is_empty()
+        && request.writes.iter().all(|write| is_own(&write.key))
 }
 
 fn reads_srs_key(request: &v1::GetRecordsRequest) -> bool {
