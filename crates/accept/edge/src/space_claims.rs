@@ -33,9 +33,17 @@ pub(crate) fn claims_of_message(
         let admission = &run[0].admission;
         // A refusal names the domain, and must not reveal an archive's.
         let named = run.iter().chain(recipients).find(|it| !it.is_archive);
-        let named = named.filter(|_| admission.principal.is_none());
+        // The sender pays for a scheduled copy in another tenant's archive.
+        let sender = &recipients[0].admission.tenant;
+        let is_senders = is_scheduled && admission.hold.is_none() && admission.tenant != *sender;
+        let named = named.filter(|_| admission.principal.is_none() && !is_senders);
+        let tenant = if is_senders {
+            sender
+        } else {
+            &admission.tenant
+        };
         let claim = SpaceClaim {
-            tenant: admission.tenant.to_string(),
+            tenant: tenant.to_string(),
             inbound_domain: named.map_or_else(String::new, |it| it.given.destination().to_string()),
             is_dormant: is_scheduled || admission.hold.is_some(),
             recipients: run.len() as u32,

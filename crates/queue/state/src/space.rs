@@ -101,7 +101,8 @@ pub fn row_bytes(messages: u64, items: u64, recipients: u64) -> u64 {
 }
 
 impl Item {
-    /// Returns the tenant and the share that pay for the item.
+    /// Returns the tenant and the share that pay for the item. The sender pays for a copy in another
+    /// tenant's archive until its send time, because the sender chose that time.
     pub(crate) fn payer<'a>(&'a self, message: &'a Message) -> (&'a Arc<str>, Share) {
         let is_dormant = match self.state {
             ItemState::Held { .. } => true,
@@ -110,6 +111,10 @@ impl Item {
             }
             ItemState::Leased { .. } | ItemState::Settled => false,
         };
+        let is_scheduled = is_dormant && matches!(self.state, ItemState::Waiting { .. });
+        if is_scheduled && *self.tenant(message) != message.tenant {
+            return (&message.tenant, Share::OutboundDormant);
+        }
         let (tenant, is_outbound) = if message.is_dsn {
             (&message.tenant, message.origin.tag == OUTBOUND_REPORT_TAG)
         } else {
@@ -157,6 +162,10 @@ impl MessageEnvelope {
                 Some(owner) => (&owner.tenant, &*owner.principal),
                 None => (&self.tenant, &*self.origin.principal),
             };
+            let is_scheduled = item.hold.is_none() && self.options.not_before.is_some();
+            if is_scheduled && *tenant != self.tenant {
+                return (&self.tenant, Share::OutboundDormant);
+            }
             let is_dormant = item.hold.is_some() || self.options.not_before.is_some();
             (tenant, Share::new(!principal.is_empty(), is_dormant))
         })

@@ -356,3 +356,14 @@ fn garbage_in_the_open_segment_does_not_stop_mail_for_good() {
     let request = SpaceRequest::for_message(&outbound("a", 10 * MIB), 10 * MIB);
     DiskShares::new(64 * MIB).check(&request, room).unwrap();
 }
+
+#[test]
+fn the_sender_pays_for_a_scheduled_copy_in_another_tenants_archive() {
+    let mut disk = Disk::new();
+    let mut facts = scheduled("shop", 10 * MIB);
+    facts.items.push(item("archive", ""));
+    let message = disk.send(&facts).unwrap();
+    disk.act(AdminAction::Drop, message, 0);
+    assert_eq!(disk.mebibytes("shop"), [10, 10, 0, 0]);
+    assert_eq!(disk.mebibytes("archive"), [0; 4]);
+}
