@@ -3,8 +3,8 @@
 //! A reservation grows with the data that has arrived, within its owner's share of the whole budget
 //! and of the part for its [`MemoryUse`].
 //!
-//! Partly arrived messages can fill a share and then wait for one another. So for each use, one
-//! reservation of a tenant may go on beyond the share, as an *overdraft*. It then gives back what it
+//! Partly arrived messages can fill a share and then wait for one another. So for each use, a few
+//! reservations may go on beyond the share, as *overdrafts*. Each then gives back what it
 //! had of the share. Memory is bounded by the budget plus the overdrafts.
 //!
 //! **Invariant:** whoever holds memory of one use waits only for more of that reservation, or for a
@@ -27,8 +27,6 @@ const BUDGET_BYTES_MIN: usize = 2 << 20;
 /// How long a reservation waits. Below the three minutes for which an SMTP client waits to send a
 /// block of data (RFC 5321 section 4.5.3.2.5).
 const WAIT_TIMEOUT: Duration = Duration::from_secs(150);
-/// Maximum overdrafts of one use. With two, no single tenant can keep another's large message out.
-const OVERDRAFTS_MAX: usize = 2;
 /// The part of any capacity that large reservations may use. Small ones thus never wait for them.
 const PART_FOR_LARGE: Fraction = Fraction(7, 8);
 /// The shares of the whole budget.
@@ -78,6 +76,16 @@ impl MemoryUse {
             small_bytes_max: small_kib_max << 10,
         }
     }
+
+    /// Returns the most overdrafts of one tenant. An account has at most one, and the node one more
+    /// than a tenant, so that no single tenant can keep another's large message out.
+    fn overdrafts_per_tenant(self) -> usize {
+        match self {
+            // These last as long as a client takes, and a slow one must not stop the tenant's others.
+            MemoryUse::Body | MemoryUse::Buffered => 2,
+            MemoryUse::Request | MemoryUse::Streamed | MemoryUse::Response => 1,
+        }
+    }
 }
 
 /// A node's memory budget.
@@ -97,8 +105,8 @@ struct BudgetState {
 #[derive(Debug, Default)]
 struct UseState {
     ledger: Ledger,
-    /// The tenants that have an overdraft.
-    overdrawn: Vec<Arc<str>>,
+    /// The accounts that have an overdraft.
+    overdrawn: Vec<Owner>,
     /// Who got the latest overdraft, and comes last for the next.
     last_overdrawn: Option<Owner>,
 }
@@ -191,7 +199,11 @@ impl BudgetState {
 
     fn may_overdraw(&self, claim: &Claim) -> bool {
         let overdrawn = &self.uses[claim.purpose as usize].overdrawn;
-        overdrawn.len() < OVERDRAFTS_MAX && !overdrawn.contains(&claim.owner.tenant)
+        let of_tenant = (overdrawn.iter()).filter(|it| it.tenant == claim.owner.tenant);
+        let per_tenant = claim.purpose.overdrafts_per_tenant();
+        overdrawn.len() <= per_tenant
+            && of_tenant.count() < per_tenant
+            && !overdrawn.contains(&claim.owner)
     }
 
     fn set(&mut self, claim: &mut Claim, holding: Holding) {
@@ -201,7 +213,7 @@ impl BudgetState {
                 state.ledger.remove(owner, bytes);
                 self.all_uses.remove(owner, bytes);
             }
-            Holding::Overdraft => state.overdrawn.retain(|tenant| *tenant != owner.tenant),
+            Holding::Overdraft => state.overdrawn.retain(|other| other != owner),
         }
         match holding {
             Holding::Bytes(bytes) => {
@@ -209,7 +221,7 @@ impl BudgetState {
                 self.all_uses.add(owner, bytes);
             }
             Holding::Overdraft => {
-                state.overdrawn.push(owner.tenant.clone());
+                state.overdrawn.push(owner.clone());
                 state.last_overdrawn = Some(owner.clone());
             }
         }

@@ -53,7 +53,8 @@ async fn unfinished_bodies_of_one_account_leave_room_for_everybody_else() {
     let mut others = Vec::new();
     for (tenant, account, bytes) in [
         ("a", "1", MIB / 2),
-        ("a", "2", 5 * MIB),
+        ("a", "2", 75 * MIB),
+        ("a", "3", 5 * MIB),
         ("b", "1", 75 * MIB),
     ] {
         let mut other = body(&budget, tenant, account, bytes / MIB);
@@ -87,6 +88,9 @@ async fn partly_arrived_bodies_do_not_deadlock() {
 #[tokio::test]
 async fn the_overdraft_goes_to_another_account_and_then_to_the_fastest_client() {
     let budget = budget();
+    // This takes one of the tenant's two overdrafts throughout.
+    let mut lasting = body(&budget, "a", "3", 50);
+    assert!(lasting.grow(50 * MIB).await);
     let mut slow = body(&budget, "a", "1", 50);
     slow.began -= Duration::from_secs(100);
     let [mut fast, mut first] = [(); 2].map(|()| body(&budget, "a", "1", 50));
