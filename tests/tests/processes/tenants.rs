@@ -81,3 +81,21 @@ async fn a_restart_of_the_edge_does_not_open_another_tenants_secret() {
     assert_eq!(send(&cluster, &["board@b.test"], 100), ["451"]);
     assert_eq!(send(&cluster, &["board@a.test"], 100), ["250", "250"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_inbound_share_does_not_stop_the_retry_to_another_tenant() {
+    let mut cluster = queue_and_edge();
+    declare(&cluster, "queueLimits: [{tenant: a, size: 1Mi}]", ["", ""]);
+    let nodes = cluster.node_names_with_prefix("");
+    cluster.start_nodes(&nodes).await.unwrap();
+    let both = ["x@b.test", "x@a.test"];
+    // A new cluster takes a moment to reach the format that stores both in one message.
+    poll_until_ok(async || match send(&cluster, &both, 100) {
+        codes if codes == ["250"; 3] => Ok(()),
+        codes => Err(format!("{codes:?}")),
+    })
+    .await;
+
+    assert_eq!(send(&cluster, &both, 2 << 20), ["250", "250", "452"]);
+    assert_eq!(send(&cluster, &both, 2 << 20), ["250", "452", "250"]);
+}

@@ -34,6 +34,7 @@ mod content;
 mod envelope;
 mod failed_login;
 mod feedback;
+mod full_share;
 mod header;
 mod local;
 mod milters;

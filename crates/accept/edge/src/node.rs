@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use auth::Verifier;
 use message::{AddressDetail, Domain, Host, LoopDetectionMarker, Mailbox};
@@ -49,6 +50,8 @@ pub(crate) struct EdgeNodeState {
     pub srs_key: ClusterKey<StoredSrsKey>,
     pub returned_mail: Mutex<policy::ReturnedMailLimit>,
     pub sender_holds: SenderHolds,
+    /// Until when strangers have to send to one tenant at a time, because a share of the queue is full.
+    pub separate_tenants_until: Mutex<Option<Instant>>,
     /// Cancelled when shutdown starts. No new sessions are accepted, and existing ones end at their
     /// next command.
     pub draining: CancellationToken,

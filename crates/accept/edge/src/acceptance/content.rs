@@ -170,6 +170,7 @@ impl MailClient {
         self.end_header(transaction).await;
         let span = self.start_accept_span(transaction, &commit);
         let outcome = self.check_and_append(transaction, commit).await;
+        self.note_full_share(transaction, &outcome);
         self.end_accept_span(span, &outcome);
         outcome
     }

@@ -181,7 +181,10 @@ impl MailClient {
             sender: sender.as_ref().map(|domain| domain.as_str()),
             destination: &recipient.destination(),
             postmaster,
-            first_admission: first.filter(|_| !self.node.appender.supports_split_messages()),
+            first_admission: first.filter(|_| {
+                !self.node.appender.supports_split_messages()
+                    || self.must_separate_tenants(transaction)
+            }),
         };
         let (catalog, client) = (self.require_catalog()?, self.policy_context());
         let admission =
