@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// within this time after startup.
 const FILE_STABLE_PERIOD: Duration = Duration::from_secs(3);
 /// The entries of a queue node's data directory. `LOCK` is empty; only the lock on it matters.
-const DATA_DIR_ENTRIES: [&str; 7] = [
+const DATA_DIR_ENTRIES: [&str; 8] = [
     "IDENTITY",
     "LOCK",
     "NODES",
@@ -32,6 +32,7 @@ const DATA_DIR_ENTRIES: [&str; 7] = [
     "history-start",
     "log",
     "meta",
+    "secret-owners.json",
 ];
 /// Domain of undelivered mail that fills the metadata store.
 const FILLER_DOMAIN: &str = "ballast.test";
@@ -119,6 +120,8 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
         }
     }
     flip_bit(&data.join("history-start"), 0).unwrap();
+    // Nor does it depend on the owners of the Secrets, which the node derives again.
+    flip_bit(&data.join("secret-owners.json"), 0).unwrap();
     assert_eq!(
         start_damaged_node(&mut cluster).await.unwrap(),
         NodeStartOutcome::Ready
